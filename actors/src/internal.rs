@@ -75,13 +75,13 @@ pub fn max_message_size(cluster: &Cluster) -> usize {
 
 /// Returns the name that was passed to [`ClusterBuilder::machine`](crate::ClusterBuilder::machine).
 pub fn machine(cluster: &Cluster) -> Option<&str> {
-    cluster.node().states.machine.as_deref()
+    cluster.node().state_settings.machine.as_deref()
 }
 
 /// Returns whether the node was built with
 /// [`accept_unreadable_states`](crate::ClusterBuilder::accept_unreadable_states).
 pub fn accepts_unreadable_states(cluster: &Cluster) -> bool {
-    cluster.node().states.accepts_unreadable
+    cluster.node().state_settings.accepts_unreadable
 }
 
 /// Returns whether the application's code has chosen the node's key and label, without variables or a settings file.
@@ -137,7 +137,7 @@ pub fn start_supervisor(
     policy: RestartPolicy,
     observer: impl FnMut(Event) + 'static,
 ) -> Supervisor {
-    Supervisor::with_pulse(policy, observer, cluster.node().heartbeat.get().cloned())
+    Supervisor::with_heartbeat(policy, observer, cluster.node().heartbeat.get().cloned())
 }
 
 /// Returns a new generator that follows from the node's `rng_seed`, for values that are otherwise unpredictable.
@@ -268,7 +268,7 @@ pub fn report_refused(cluster: &Cluster, peer: &NodeId, kind: &'static str, erro
 
 /// Counts a message that a `Recipient` has dropped before it reached a link.
 pub fn count_undelivered(cluster: &Cluster) {
-    cluster.node().core.counters.drop(DropReason::Undelivered);
+    cluster.node().core.counters.count_drop(DropReason::Undelivered);
 }
 
 /// Records and logs that `peer` could not decode an `M` that this node has sent inside an envelope.
@@ -294,7 +294,7 @@ pub fn report_unhandled(cluster: &Cluster, peer: &NodeId, kind: &'static str) {
 pub fn type_mismatches(cluster: &Cluster, window: Duration) -> Vec<TypeMismatch> {
     let core = &cluster.node().core;
     let mut recent = core.mismatches.recent(window);
-    recent.retain(|mismatch| core.present(&mismatch.peer).is_some());
+    recent.retain(|mismatch| core.live_member(&mismatch.peer).is_some());
     recent
 }
 
@@ -309,7 +309,7 @@ pub fn is_shutting_down(cluster: &Cluster) -> bool {
 /// its leave now.
 pub fn expected_handoff_time(cluster: &Cluster) -> Option<Duration> {
     let life = *cluster.node().life.borrow();
-    let deadline = life.shutdown?.at + life.shutdown_deadline?;
+    let deadline = life.shutdown?.began_at + life.shutdown_deadline?;
     let time_left = deadline.saturating_duration_since(now());
     Some(time_before_leave(time_left))
 }

@@ -31,7 +31,7 @@ use crate::public_types::peer_message::{FromPeer, PeerMessage, Request};
 use crate::public_types::trace_hook::TraceHook;
 use crate::public_types::upload::Upload;
 use crate::public_types::{Admit, MemberEvent, NodeEvent, Replay, SharedState, StartError, UserBytes};
-use crate::runtime::store::{FileStore, Store, StorePlace};
+use crate::runtime::store::{ConfiguredStore, FileStore, Store};
 use crate::runtime::thread;
 use crate::security::Keyring;
 use crate::security::keyring::KeyringFile;
@@ -556,15 +556,15 @@ impl ClusterBuilder {
         let drain_file = file.with_suffix(".drain");
 
         let mut builder = self.store(file);
-        builder.plan.peer_store = Some(StorePlace::new(peer_file));
-        builder.plan.drain_store = Some(StorePlace::new(drain_file));
+        builder.plan.peer_store = Some(ConfiguredStore::new(peer_file));
+        builder.plan.drain_store = Some(ConfiguredStore::new(drain_file));
         builder
     }
 
     /// Saves the node's rejoin state in a custom store instead of in a [`rejoin_file`](Self::rejoin_file).
     /// With a custom store, the node forgets dead and absent members when it restarts.
     pub fn store<S: Store>(mut self, store: S) -> Self {
-        self.plan.store = Some(StorePlace::new(store));
+        self.plan.store = Some(ConfiguredStore::new(store));
         self.plan.peer_store = None;
         self.plan.drain_store = None;
         self
@@ -574,12 +574,12 @@ impl ClusterBuilder {
     /// for tests.
     #[cfg(feature = "testing")]
     pub fn memory_store(mut self, store: &crate::runtime::store::MemoryStore) -> Self {
-        // `second` simulates a further file next to a store.
-        let peer_store = store.second();
-        let drain_store = peer_store.second();
-        self.plan.store = Some(StorePlace::Memory(store.clone()));
-        self.plan.peer_store = Some(StorePlace::Memory(peer_store));
-        self.plan.drain_store = Some(StorePlace::Memory(drain_store));
+        // `companion` simulates a further file next to a store.
+        let peer_store = store.companion();
+        let drain_store = peer_store.companion();
+        self.plan.store = Some(ConfiguredStore::Memory(store.clone()));
+        self.plan.peer_store = Some(ConfiguredStore::Memory(peer_store));
+        self.plan.drain_store = Some(ConfiguredStore::Memory(drain_store));
         self
     }
 

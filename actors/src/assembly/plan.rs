@@ -27,8 +27,8 @@ use crate::joining::resolve::Resolver;
 use crate::joining::{advertise, seed};
 use crate::network::Network;
 use crate::public_types::trace_hook::TraceHook;
-use crate::public_types::{Admit, JoinError, ShareError, StartError, why};
-use crate::runtime::store::{RunningStore, StorePlace};
+use crate::public_types::{Admit, JoinError, ShareError, StartError, explain_bad_seed};
+use crate::runtime::store::{ConfiguredStore, RunningStore};
 use crate::security::Keyring;
 use crate::security::keyring::KeyringFile;
 use crate::test_hooks::fail_points::Hooks;
@@ -65,11 +65,11 @@ pub(crate) struct StartPlan {
     /// Whether `MEMBERLIST_JOIN` is set, even if it is empty.
     pub(crate) expects_seeds: bool,
     /// The rejoin file, or a custom store in its place.
-    pub(crate) store: Option<StorePlace>,
+    pub(crate) store: Option<ConfiguredStore>,
     /// The peer file, next to the rejoin file.
-    pub(crate) peer_store: Option<StorePlace>,
+    pub(crate) peer_store: Option<ConfiguredStore>,
     /// The file of an operator's drain, next to the rejoin file.
-    pub(crate) drain_store: Option<StorePlace>,
+    pub(crate) drain_store: Option<ConfiguredStore>,
     pub(crate) rng_seed: Option<u64>,
     pub(crate) has_watchdog: bool,
     /// Overrides the highest wire protocol version that the node advertises. Used only in tests.
@@ -177,7 +177,7 @@ impl StartPlan {
 
         for text in self.seed_sources.iter().flat_map(SeedSource::fixed) {
             if let Err(JoinError::BadSeed { seed, reason }) = seed::parse(text, DEFAULT_PORT) {
-                let explanation = why(&seed, reason);
+                let explanation = explain_bad_seed(&seed, reason);
                 let limit = format!("a node address such as 10.0.0.1:7946 or db.example ({explanation})");
                 return Err(ConfigError::new("seeds", format!("{seed:?}"), limit));
             }

@@ -173,7 +173,7 @@ pub(crate) async fn start(
         node: Rc::new(membership_node),
         membership: Rc::new(RefCell::new(membership)),
         delegates: delegates.clone(),
-        previous_instance: restored.as_ref().and_then(|restored| restored.run),
+        previous_instance: restored.as_ref().and_then(|restored| restored.previous_instance),
     };
     let (supervisor, actor) = start_actors(states, registrations, plan.has_watchdog, started_at);
 
@@ -270,7 +270,7 @@ fn local_member(
 ) -> Member {
     // The ID contains a random instance number, called `run`, which must differ from that of the previous instance.
     let wire = plan.config.wire;
-    let previous_instance = restored.and_then(|restored| restored.run);
+    let previous_instance = restored.and_then(|restored| restored.previous_instance);
     let mut id = wire.identify(plan.name.as_str(), rng);
     while wire.has_instances() && previous_instance == Some(id.run()) {
         id = wire.identify(plan.name.as_str(), rng);
@@ -443,8 +443,8 @@ fn create_membership_node(
         detector: RefCell::new(detector),
         relays: RefCell::new(Relays::new(&plan.config)),
         seen_broadcasts: SeenBroadcasts::default(),
-        shares: handle.shares.clone(),
-        gated: plan.admit.is_some(),
+        shared_state_count: handle.shared_state_count.clone(),
+        has_admission_control: plan.admit.is_some(),
     }
 }
 

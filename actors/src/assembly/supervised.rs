@@ -25,7 +25,7 @@ use crate::membership::transport::packet_streams::ReceivedPackets;
 use crate::membership::transport::{Transport, TransportNode, TransportState};
 use crate::messaging::peer_link::LinkNode;
 use crate::metrics::actor_names::{DELEGATES, DETECTOR, NODE, QUEUE, REPLICATOR, STATE, TRANSPORT};
-use crate::metrics::{DropReason, up};
+use crate::metrics::{DropReason, increment};
 use crate::public_types::NodeEvent;
 use crate::runtime::{Core, LogLine, log, logs};
 use crate::supervisor;
@@ -79,7 +79,7 @@ pub(super) fn start_actors(
     // a temporary instance adds them to its state.
     let temporary_delegates = Delegates::new(node.clone(), delegates.clone());
     for registration in registrations {
-        let number = node.core.number();
+        let number = node.core.next_id();
         let message = registration.into_message(&node.shared, number);
         temporary_delegates.register(message);
     }
@@ -141,7 +141,7 @@ fn start_watchdog(core: &Arc<Core>) -> Arc<Heartbeat> {
     let weak_core = Arc::downgrade(core);
     let on_stall = move |actor, since| {
         let Some(core) = weak_core.upgrade() else { return };
-        up(&core.counters.stalls);
+        increment(&core.counters.stalls);
         log!(core, LogLine::Stalled, warn, actor, ?since, "an internal handler has stalled");
         core.node_events.publish(&NodeEvent::Stalled { actor, since });
     };
@@ -178,7 +178,7 @@ fn start_supervisor(
         let Some(membership) = weak_membership.upgrade() else { return };
         handle_supervisor_event(&local, &membership, event);
     };
-    Supervisor::with_pulse(local.core.config.restarts.clone(), observer, heartbeat)
+    Supervisor::with_heartbeat(local.core.config.restarts.clone(), observer, heartbeat)
 }
 
 /// Logs, counts and publishes a panic. If the supervisor gives up, tells the peers that this node leaves.
@@ -196,7 +196,7 @@ fn handle_supervisor_event(
                 "an actor panicked and was restarted"
             );
             core.counters.restarted(actor);
-            core.counters.drop(DropReason::Panicked);
+            core.counters.count_drop(DropReason::Panicked);
 
             let local_id = core.view.borrow().local().id.clone();
             core.hooks.record("restart", &local_id, actor.as_bytes());
@@ -208,7 +208,7 @@ fn handle_supervisor_event(
         supervisor::Event::TaskPanicked { task, panic } => {
             let panic = logs::text(panic);
             log!(core, LogLine::Panicked(task), error, task, %panic, "a task panicked");
-            core.counters.drop(DropReason::Panicked);
+            core.counters.count_drop(DropReason::Panicked);
         }
         supervisor::Event::GaveUp { actor, panic } => {
             let panic = logs::text(panic);

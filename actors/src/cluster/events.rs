@@ -87,7 +87,7 @@ impl Cluster {
     pub fn events(&self, replay: Replay) -> impl Stream<Item = MemberEvent> + Send + use<> {
         let node = self.node();
         let (events, queue) = Events::new(&node.core);
-        let number = node.core.number();
+        let number = node.core.next_id();
         let subscription = NewSubscription { number, queue: Some(queue), replay, pump: None };
 
         // If the node has stopped, the stream ends immediately.

@@ -55,7 +55,7 @@ pub(crate) struct HandleNode {
     pub(crate) tls: Option<crate::Tls>,
     /// The number of application actors that are registered to exchange their state with peers during
     /// push/pull.
-    pub(crate) shares: Arc<AtomicUsize>,
+    pub(crate) shared_state_count: Arc<AtomicUsize>,
     /// The per-member gauges from the previous metrics snapshot. They record which members were dead,
     /// flapping or in another reported state.
     pub(super) member_gauges: Mutex<MemberGauges>,
@@ -80,7 +80,7 @@ pub(crate) struct HandleNode {
     /// The node's progress from its startup to its shutdown.
     pub(crate) life: Latest<Life>,
     pub(super) checks: ReadinessChecks,
-    pub(crate) states: StateSettings,
+    pub(crate) state_settings: StateSettings,
     /// The application's WebSockets and event streams, which a shutdown closes.
     pub(crate) client_streams: ClientStreams,
     /// The shutdown whose `startup` or `run` was called last.
@@ -105,7 +105,7 @@ impl HandleNode {
         simulation_rng: Option<SimulationRng>,
         endpoint: &Arc<dyn Endpoint>,
         thread: NodeThread,
-        states: StateSettings,
+        state_settings: StateSettings,
     ) -> Self {
         let messaging = Arc::new(MessagingNode::new(joining.shared.clone()));
         let replicas = Arc::new(Replicas::new(messaging.clone(), network.clone()));
@@ -119,7 +119,7 @@ impl HandleNode {
             joining,
             #[cfg(feature = "tls")]
             tls: None,
-            shares: Arc::default(),
+            shared_state_count: Arc::default(),
             member_gauges: Mutex::default(),
             shared_values: Mutex::default(),
             network,
@@ -130,7 +130,7 @@ impl HandleNode {
             inbounds: Arc::default(),
             life: Latest::new(Life::default()),
             checks: ReadinessChecks::default(),
-            states,
+            state_settings,
             client_streams: ClientStreams::new(),
             running_shutdown: Mutex::default(),
             #[cfg(feature = "testing")]
@@ -161,7 +161,7 @@ impl HandleNode {
     /// Returns the current time and the losses so far, so that a leave can report only the later losses.
     pub(super) fn losses_until_now(&self) -> ShutdownStart {
         ShutdownStart {
-            at: now(),
+            began_at: now(),
             states: self.core.counters.keyed.state_counts(),
             lost_messages: self.core.intake.lost(),
         }
@@ -205,7 +205,7 @@ impl HandleNode {
         metrics.member_states = self.update_member_gauges(&view);
 
         metrics.maps = self.replicas.metrics();
-        metrics.log_lines_left_out = self.core.logs.left_out();
+        metrics.log_lines_left_out = self.core.logs.suppressed();
         #[cfg(feature = "tls")]
         {
             let tls = self.tls.as_ref();

@@ -95,7 +95,7 @@ impl Cluster {
     #[doc(alias = "readyz", alias = "probe")]
     pub fn readiness(&self) -> Readiness {
         self.node().life.advance(Phase::Started);
-        self.node().joining.attempts.note_probe();
+        self.node().joining.attempts.note_readiness_check();
         let awaits_startup = false;
         readiness::readiness(self, awaits_startup)
     }

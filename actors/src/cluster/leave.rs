@@ -15,7 +15,7 @@ use crate::joining::push_pull_now::push_pull_before_leave;
 use crate::metrics::{DropReason, StateCounts};
 use crate::public_types::leave_report::LeaveReport;
 use crate::public_types::{BeforeLeave, Stopped};
-use crate::runtime::clock::FAR;
+use crate::runtime::clock::MAX_DURATION;
 use crate::runtime::inbox::Item;
 use crate::runtime::{Inbox, Reply, after, now};
 
@@ -42,7 +42,7 @@ impl HandleNode {
         let leave = async move {
             tokio::select! {
                 biased;
-                report = node.run_leave(within.min(FAR)) => report,
+                report = node.run_leave(within.min(MAX_DURATION)) => report,
                 never = node.core.log_waits() => match never {},
             }
         };
@@ -106,7 +106,7 @@ impl HandleNode {
     /// Waits for the handlers, and for the uploads that have already begun. Later uploads do not count, because a
     /// steady series of uploads must not prolong the leave.
     async fn finish_work(&self, deadline: Instant) {
-        let first_later_transfer = self.core.number();
+        let first_later_transfer = self.core.next_id();
 
         let wait = self.core.waits.begin("the handlers of accepted messages".to_owned());
         wait_while(deadline, || self.core.intake.unfinished() > 0).await;
@@ -121,7 +121,7 @@ impl HandleNode {
         let _wait = self.core.waits.begin("the messages in remote recipients".to_owned());
         let messages = self.messaging.relays.flush(deadline).await;
         if messages > 0 {
-            self.core.counters.drop_many(DropReason::Undelivered, messages);
+            self.core.counters.count_drops(DropReason::Undelivered, messages);
             tracing::warn!(
                 node = %self.core.logs.node(), messages,
                 "leaving before remote recipients have forwarded their messages"
@@ -157,7 +157,7 @@ impl HandleNode {
             }
         };
         let shared_states = async {
-            if self.shares.load(Relaxed) > 0 {
+            if self.shared_state_count.load(Relaxed) > 0 {
                 push_pull_before_leave(&self.shared).await;
             }
         };

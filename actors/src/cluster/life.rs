@@ -59,7 +59,7 @@ pub(crate) struct Life {
 /// The time at which a shutdown began, and the losses that its report must not include.
 #[derive(Clone, Copy)]
 pub(crate) struct ShutdownStart {
-    pub(crate) at: Instant,
+    pub(crate) began_at: Instant,
     /// The actor states that the node had lost until then.
     pub(crate) states: StateCounts,
     /// The accepted messages that the node had lost until then.

@@ -53,7 +53,7 @@ impl HandleNode {
             raise(&mut gauges, "flapping", name);
         }
         report_dead_members(&mut gauges, view);
-        for (peer, is_name_taken) in self.core.refused.lately(REFUSAL_WINDOW) {
+        for (peer, is_name_taken) in self.core.refused.recent(REFUSAL_WINDOW) {
             report_refused_peer(&mut gauges, view, &peer, is_name_taken);
         }
 

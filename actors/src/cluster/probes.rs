@@ -39,7 +39,7 @@ impl Probe {
     /// Responds to a request for `/readyz`. From now on, the replica gets keys, singletons and jobs only if it has
     /// found its cluster.
     pub fn requested(cluster: &Cluster, awaits_startup: bool) -> Self {
-        cluster.node().joining.attempts.note_probe();
+        cluster.node().joining.attempts.note_readiness_check();
         Self::of(cluster, awaits_startup)
     }
 

@@ -88,7 +88,7 @@ where
         if result.is_err() && !subscriber.connected() {
             // The current item is lost, and so are all queued items.
             let queued_count = queue.abandon();
-            core.counters.drop_many(DropReason::HandlerGone, 1 + queued_count);
+            core.counters.count_drops(DropReason::HandlerGone, 1 + queued_count);
             return;
         }
     }

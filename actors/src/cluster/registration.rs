@@ -299,7 +299,7 @@ impl Registration {
             ToDelegates::Share(SharedStateRegistration {
                 number,
                 key: S::KEY,
-                of: state_type,
+                state_type,
                 export: exporter,
                 merges,
                 pump: Some(pump),

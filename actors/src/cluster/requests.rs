@@ -62,7 +62,7 @@ impl HandleNode {
             return Err(JoinError::Left);
         }
 
-        let join = join::join(self.joining.clone(), seed::each(seeds), JoinRequester::Program);
+        let join = join::join(self.joining.clone(), seed::split_all(seeds), JoinRequester::Application);
         match self.run_on_node_thread(join).await {
             Ok(Some(result)) => result,
             Ok(None) => Err(JoinError::Lost),
@@ -72,7 +72,7 @@ impl HandleNode {
 
     /// Waits until the view satisfies the condition `until`. Returns false after the timeout `within`.
     pub(crate) async fn ready(self: &Arc<Self>, until: Condition, within: Duration) -> Result<bool, Stopped> {
-        let wait = join::ready(self.joining.clone(), until, within);
+        let wait = join::wait_until(self.joining.clone(), until, within);
         let is_satisfied = self.run_on_node_thread(wait).await?;
         Ok(is_satisfied.unwrap_or(false))
     }
@@ -149,7 +149,7 @@ impl HandleNode {
 
     /// Registers an actor until the returned subscription is dropped.
     pub(crate) fn register(&self, registration: Registration) -> Result<Subscription, Stopped> {
-        let number = self.core.number();
+        let number = self.core.next_id();
         let message = registration.into_message(&self.shared, number);
         self.shared.mailboxes.delegates.push_unbounded(message).map_err(|_| Stopped)?;
         Ok(Subscription::new(number, &self.shared.mailboxes.delegates))

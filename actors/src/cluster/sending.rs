@@ -85,7 +85,7 @@ impl Cluster {
             let datagram = UntypedDatagram { to: target, bytes };
             let ping = ToDetector::Ping {
                 target: Box::new((NodeId::anybody(), addr)),
-                then: Box::new(AfterPing::Send(datagram)),
+                after_ping: Box::new(AfterPing::Send(datagram)),
             };
             return node.shared.mailboxes.detector.command(ping).map_err(SendError::from);
         }

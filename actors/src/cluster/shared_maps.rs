@@ -88,7 +88,7 @@ impl Cluster {
         name: &str,
         options: MapOptions,
     ) -> Result<SharedSet<T>, ShareError> {
-        self.shared_map_with(name, options).await.map(SharedSet)
+        self.shared_map_with(name, options).await.map(|map| SharedSet { map })
     }
 
     /// Opens the replicated single value called `name`. See [`shared_map_with`](Self::shared_map_with) for
@@ -101,7 +101,7 @@ impl Cluster {
         name: &str,
         options: MapOptions,
     ) -> Result<SharedCell<T>, ShareError> {
-        self.shared_map_with(name, options).await.map(SharedCell)
+        self.shared_map_with(name, options).await.map(|map| SharedCell { map })
     }
 
     /// Opens the replicated counter called `name`. See [`shared_map_with`](Self::shared_map_with) for the
@@ -150,7 +150,7 @@ impl Cluster {
     /// # Errors
     /// Returns the same errors as [`shared_map`](Self::shared_map).
     pub async fn shared_set<T: Shareable>(&self, name: &str) -> Result<SharedSet<T>, ShareError> {
-        self.shared_map(name).await.map(SharedSet)
+        self.shared_map(name).await.map(|map| SharedSet { map })
     }
 
     /// Opens a replicated single value without options; see [`shared_map`](Self::shared_map).
@@ -160,7 +160,7 @@ impl Cluster {
     /// # Errors
     /// Returns the same errors as [`shared_map`](Self::shared_map).
     pub async fn shared_cell<T: Shareable>(&self, name: &str) -> Result<SharedCell<T>, ShareError> {
-        self.shared_map(name).await.map(SharedCell)
+        self.shared_map(name).await.map(|map| SharedCell { map })
     }
 
     /// Opens a replicated counter without options; see [`shared_map`](Self::shared_map).

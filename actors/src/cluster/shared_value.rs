@@ -386,13 +386,13 @@ impl<T: SharedValue> SharedValueActor<T> {
         let max_len = self.node.shared.max_share(T::KEY).saturating_mul(2);
         let fits = matches!(catch(|| self.shared.check_capacity(encoded_len, max_len)), Ok(Ok(())));
         if !fits {
-            self.node.core.counters.drop(DropReason::Unshared);
+            self.node.core.counters.count_drop(DropReason::Unshared);
             return;
         }
 
         let merged = catch(|| self.shared.merge_locally(other, encoded_len));
         if let Err(panic) = merged {
-            self.node.core.counters.drop(DropReason::Panicked);
+            self.node.core.counters.count_drop(DropReason::Panicked);
             log!(
                 self.node.core, LogLine::Panicked("merge"), error, key = T::KEY, %panic,
                 "merging a shared value panicked"
@@ -432,7 +432,7 @@ impl<T: SharedValue> Handler<SendChanges> for SharedValueActor<T> {
             let is_sent = self.broadcast(changes);
             if !is_sent {
                 // Peers receive the changes with the next push/pull.
-                core.counters.drop(DropReason::Undelivered);
+                core.counters.count_drop(DropReason::Undelivered);
             }
         }
 
@@ -486,7 +486,7 @@ impl<T: SharedValue> Handler<Merge> for SharedValueActor<T> {
     type Result = ();
     fn handle(&mut self, merge: Merge, _: &mut Context<Self>) {
         let Ok(Ok(other)) = catch(|| native::decode_payload(&merge.state)) else {
-            self.node.core.counters.drop(DropReason::Undecodable);
+            self.node.core.counters.count_drop(DropReason::Undecodable);
             log!(
                 self.node.core,
                 LogLine::Undecodable,

@@ -183,7 +183,7 @@ impl UserDatagrams {
     }
 
     /// Takes up to `max_packets` packets, all for the same node. Nodes are served round-robin.
-    pub(crate) fn next_some(&self, max_packets: usize) -> VecDeque<DatagramPacket> {
+    pub(crate) fn take_batch(&self, max_packets: usize) -> VecDeque<DatagramPacket> {
         let mut queue = self.lock();
         let Some(destination) = queue.ready.pop_front() else { return VecDeque::new() };
         let Some(node) = queue.nodes.get_mut(&destination) else { return VecDeque::new() };
@@ -228,7 +228,7 @@ impl UserDatagrams {
     }
 
     /// Pauses sending to a node until `until`, replacing any earlier pause.
-    pub(crate) fn hold(&self, addr: SocketAddr, run: u64, until: Instant) {
+    pub(crate) fn pause(&self, addr: SocketAddr, run: u64, until: Instant) {
         let mut queue = self.lock();
         if queue.is_closed {
             return;
@@ -249,7 +249,7 @@ impl UserDatagrams {
     }
 
     /// Recycles the buffer of a sent packet.
-    pub(crate) fn done(&self, packet: DatagramPacket) {
+    pub(crate) fn recycle(&self, packet: DatagramPacket) {
         let mut queue = self.lock();
         if queue.spare_buffers.len() < MAX_SPARE_BUFFERS && !queue.is_closed {
             queue.spare_buffers.push(packet.parts.into_bytes());
@@ -352,7 +352,7 @@ mod tests {
     }
 
     fn next(datagrams: &UserDatagrams) -> Option<DatagramPacket> {
-        datagrams.next_some(1).pop_front()
+        datagrams.take_batch(1).pop_front()
     }
 
     /// Empties the queue. Returns the host number and the message count of each packet.
@@ -457,7 +457,7 @@ mod tests {
             datagrams.push(&to(1), "", &[n; 150], MAX).unwrap();
         }
         datagrams.push(&to(2), "", b"2", MAX).unwrap();
-        let lens = std::iter::from_fn(|| Some(datagrams.next_some(16).len()).filter(|len| *len > 0));
+        let lens = std::iter::from_fn(|| Some(datagrams.take_batch(16).len()).filter(|len| *len > 0));
         assert_eq!(lens.collect::<Vec<_>>(), [16, 1, 4]);
         assert!(is_empty(&datagrams));
     }
@@ -469,9 +469,9 @@ mod tests {
         let ms = |n| now + std::time::Duration::from_millis(n);
         datagrams.push(&to(1), "", b"1", MAX).unwrap();
         let addr = to(1).addr;
-        datagrams.hold(addr, 7, ms(10));
-        datagrams.hold(addr, 7, ms(5));
-        datagrams.hold(to(3).addr, 7, ms(9));
+        datagrams.pause(addr, 7, ms(10));
+        datagrams.pause(addr, 7, ms(5));
+        datagrams.pause(to(3).addr, 7, ms(9));
         datagrams.push(&to(1), "", b"2", MAX).unwrap();
         datagrams.push(&to(2), "", b"3", MAX).unwrap();
         assert_eq!(

@@ -76,10 +76,10 @@ pub(crate) struct QueuedBroadcast {
     /// The time at which the broadcast was queued.
     pub(crate) at: Instant,
     /// Tells the caller whether the broadcast has spread.
-    pub(crate) spread: Reply<Result<(), NotSent>>,
+    pub(crate) reply: Reply<Result<(), NotSent>>,
     /// A reference that is held while the broadcast is queued. A leaving node uses the reference count to
     /// wait until all of its own broadcasts have been sent.
-    pub(crate) _own: Arc<()>,
+    pub(crate) _unsent_token: Arc<()>,
 }
 
 impl QueuedBroadcast {
@@ -92,7 +92,7 @@ impl QueuedBroadcast {
             BroadcastOutcome::Replaced => Err(NotSent::Never(Cause::Invalidated)),
             BroadcastOutcome::Pruned => Err(NotSent::Unknown(Cause::Busy)),
         };
-        let _ = queued.spread.send(result);
+        let _ = queued.reply.send(result);
     }
 
     /// Reports the outcome of a gossiped membership update or user broadcast. If the message reached its

@@ -33,7 +33,7 @@ pub(crate) struct HeldPackets {
 impl HeldPackets {
     /// Returns whether the socket is believed to be writable. If not, the task is woken when the socket
     /// becomes writable.
-    pub(crate) fn is_open(&mut self, endpoint: &dyn Endpoint, cx: &mut Context<'_>) -> bool {
+    pub(crate) fn poll_writable(&mut self, endpoint: &dyn Endpoint, cx: &mut Context<'_>) -> bool {
         if self.is_blocked {
             self.is_blocked = endpoint.poll_writable(cx).is_pending();
         }
@@ -47,7 +47,7 @@ impl HeldPackets {
     }
 
     /// Returns whether any packets are queued.
-    pub(crate) fn holds(&self) -> bool {
+    pub(crate) fn has_packets(&self) -> bool {
         !self.packets.is_empty()
     }
 

@@ -24,7 +24,7 @@ use crate::runtime::{LogLine, log};
 thread_local! {
     /// Scratch buffer for encoding packets. All nodes on a thread can share it, because it is used only
     /// within one call.
-    pub(crate) static OUT: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+    pub(crate) static PACKET_BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
 /// How a packet travels.
@@ -76,7 +76,7 @@ impl NodeLocal {
                 }
                 self.send_via(via, to, run, body, ping_seq);
             }
-            None => self.no_room(),
+            None => self.report_too_large(),
         }
 
         if had_gossip {
@@ -92,8 +92,8 @@ impl NodeLocal {
     }
 
     /// Counts and logs a message that is too large for a packet.
-    pub(crate) fn no_room(&self) {
-        self.core.counters.drop(DropReason::NoRoom);
+    pub(crate) fn report_too_large(&self) {
+        self.core.counters.count_drop(DropReason::NoRoom);
         log!(
             self.core,
             LogLine::NoRoom,
@@ -109,7 +109,7 @@ impl NodeLocal {
     }
 
     fn send_via(&self, via: Via, to: SocketAddr, run: u64, body: &[u8], ping_seq: Option<u32>) {
-        OUT.with_borrow_mut(|packet| {
+        PACKET_BUFFER.with_borrow_mut(|packet| {
             let is_encoded = self.wrap(run, body, packet);
             if !is_encoded {
                 return;
@@ -142,7 +142,7 @@ impl NodeLocal {
 
     /// Sends `body` in a packet, without retrying. Returns whether the packet was sent.
     pub(crate) fn send_now(&self, to: SocketAddr, run: u64, body: &[u8]) -> bool {
-        OUT.with_borrow_mut(|packet| {
+        PACKET_BUFFER.with_borrow_mut(|packet| {
             let is_encoded = self.wrap(run, body, packet);
             if !is_encoded {
                 return false;
@@ -175,7 +175,7 @@ impl NodeLocal {
         let receiver_run = (run != NodeId::ANY_RUN).then_some(run);
         let wrapped = self.codec().wrap(self.run(), receiver_run, body, packet);
         if let Err(error) = wrapped {
-            self.core.counters.drop(error);
+            self.core.counters.count_drop(error);
         }
         wrapped.is_ok()
     }
@@ -212,10 +212,10 @@ impl NodeLocal {
     /// Counts and logs a packet that was not sent. If the packet contains a ping, also notifies FailureDetector.
     fn report_unsent(&self, to: SocketAddr, packet: &[u8], ping_seq: Option<u32>, error: &io::Error) {
         if error.kind() == io::ErrorKind::WouldBlock {
-            self.core.counters.drop(DropReason::WouldBlock);
+            self.core.counters.count_drop(DropReason::WouldBlock);
             log!(self.core, LogLine::WouldBlock, debug, %to, "packet dropped: send buffer is full");
         } else {
-            self.core.counters.drop(DropReason::SendFailed);
+            self.core.counters.count_drop(DropReason::SendFailed);
             let len = packet.len();
             log!(self.core, LogLine::NotSent, warn[DatagramNotSent], %to, %error, len, "failed to send packet");
         }

@@ -69,7 +69,7 @@ impl NodeLocal {
     }
 
     fn report_stream_drop(&self, to: SocketAddr, reason: DropReason, why: &str) {
-        self.core.counters.drop(reason);
+        self.core.counters.count_drop(reason);
         log!(self.core, LogLine::NotSent.of(Subject::At(to)), warn, %to, "packet dropped: {why}");
     }
 

@@ -106,7 +106,7 @@ impl NodeShared {
     pub(crate) fn command<T: Addressed>(&self, command: T) {
         let queued = T::inbox(&self.mailboxes).command(command);
         if queued == Err(InboxRefusal::Busy) {
-            self.core.counters.drop(DropReason::InboxControl);
+            self.core.counters.count_drop(DropReason::InboxControl);
             let inbox = short_type_name::<T>();
             log!(self.core, LogLine::InboxFull, warn, inbox, "actor inbox is full; dropped a command");
         }
@@ -117,7 +117,7 @@ impl NodeShared {
     pub(crate) fn push_update<T: Addressed>(&self, update: T) {
         let has_overflowed = T::inbox(&self.mailboxes).push_update(update);
         if has_overflowed {
-            self.core.counters.drop(DropReason::InboxNews);
+            self.core.counters.count_drop(DropReason::InboxNews);
             let inbox = short_type_name::<T>();
             log!(
                 self.core,
@@ -141,7 +141,7 @@ impl NodeShared {
         let (reply, response) = oneshot::channel();
         let id = NodeId::new(name, NodeId::ANY_RUN);
         let request =
-            ToDetector::Ping { target: Box::new((id, addr)), then: Box::new(AfterPing::Report(reply)) };
+            ToDetector::Ping { target: Box::new((id, addr)), after_ping: Box::new(AfterPing::Report(reply)) };
         self.mailboxes.detector.command(request).map_err(|refusal| AskError::Send(refusal.into()))?;
         response.await.map_err(|_| self.lost_response())?
     }

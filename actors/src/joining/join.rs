@@ -168,7 +168,7 @@ struct JoinOperation {
 impl JoinOperation {
     fn new(node: Arc<JoiningNode>, requester: JoinRequester) -> Self {
         let mut skipped_addrs = SortedSet::new();
-        if requester != JoinRequester::Program && search_skips_members(&node) {
+        if requester != JoinRequester::Application && search_skips_members(&node) {
             let view = node.core.view.borrow();
             let peers = view.alive().filter(|member| member.id != view.local().id);
             skipped_addrs.extend(peers.map(|peer| peer.addr));
@@ -303,7 +303,7 @@ impl JoinOperation {
             // Choose randomly, so that the same addresses are not skipped every time.
             let mut shared_rng = lock(&self.node.core.shared_rng);
             let (chosen, excess) = addrs.partial_shuffle(&mut *shared_rng, MAX_ADDRS_PER_HOST);
-            self.node.core.counters.drop_many(DropReason::TooManyAddrs, excess.len());
+            self.node.core.counters.count_drops(DropReason::TooManyAddrs, excess.len());
             addrs = chosen.to_vec();
         }
         Ok(addrs)
@@ -372,7 +372,7 @@ impl JoinOperation {
                 SeedIdentity::Member(name) => (Some(name.clone()), PushPull::Rejoin),
                 SeedIdentity::Anybody | SeedIdentity::Host(..) => (None, PushPull::Join),
             };
-            let command = ToTransport::Join { addr, whom: expected_name, why: purpose, reply };
+            let command = ToTransport::Join { addr, expected_name, purpose, reply };
             self.node.shared.mailboxes.transport.command(command).map_err(inbox_error)?;
             response.await.unwrap_or(Err(JoinError::Lost.into()))
         };
@@ -402,7 +402,7 @@ impl JoinOperation {
     }
 
     fn is_explicit(&self) -> bool {
-        self.requester == JoinRequester::Program
+        self.requester == JoinRequester::Application
     }
 
     fn is_member(&self, name: &Name) -> bool {
@@ -527,7 +527,7 @@ fn most_informative_error(mut failures: Vec<JoinFailure>) -> JoinError {
 }
 
 /// Waits until `condition` holds, or until `time_limit` elapses. Returns true if the condition holds.
-pub(crate) async fn ready(node: Arc<JoiningNode>, condition: Condition, time_limit: Duration) -> bool {
+pub(crate) async fn wait_until(node: Arc<JoiningNode>, condition: Condition, time_limit: Duration) -> bool {
     let mut views = node.core.view.follow();
     let wait = async {
         match condition {

@@ -53,12 +53,12 @@ pub(crate) struct JoiningNode {
     seeds: Mutex<Seeds>,
     /// The names of the members that the rejoin file listed at startup. This field is set only if the node
     /// tries to rejoin the cluster through those members.
-    pub(crate) last_run: OnceLock<SortedSet<Name>>,
+    pub(crate) members_before_restart: OnceLock<SortedSet<Name>>,
     /// The names of the members in the rejoin file.
     remembered: Mutex<SortedSet<Name>>,
     /// Dead members that are known to peers but missing from this node's membership table. The list is
     /// refreshed whenever this node asks its peers for their dead members.
-    pub(crate) unmet: Mutex<Vec<Arc<Member>>>,
+    pub(crate) unknown_dead_members: Mutex<Vec<Arc<Member>>>,
     /// The members that this node knew before its restart. Read the list with
     /// [`absent::missing`], which removes those that have been seen since.
     pub(crate) missing: Mutex<Vec<Arc<Member>>>,
@@ -87,9 +87,9 @@ impl JoiningNode {
             address,
             attempts: Attempts::default(),
             seeds: Mutex::default(),
-            last_run: OnceLock::new(),
+            members_before_restart: OnceLock::new(),
             remembered: Mutex::default(),
-            unmet: Mutex::default(),
+            unknown_dead_members: Mutex::default(),
             missing: Mutex::default(),
             forgotten: Notify::new(),
             former_peer: watch::Sender::new(None),

@@ -49,7 +49,7 @@ pub(crate) async fn push_pull_with(shared: &NodeShared, partner: &Member) -> boo
     let (reply, response) = oneshot::channel();
     let purpose =
         PushPull::Periodic.or_differences(&shared.core.view.borrow(), partner, shared.core.config.wire);
-    let command = ToTransport::Join { addr: partner.addr, whom: None, why: purpose, reply };
+    let command = ToTransport::Join { addr: partner.addr, expected_name: None, purpose, reply };
     if shared.mailboxes.transport.command(command).is_err() {
         return false;
     }

@@ -47,7 +47,7 @@ pub(crate) fn lacks_port(seed: &str) -> bool {
 
 /// Splits each string into the individual seeds that it lists. A string that contains no seed is kept
 /// unchanged, so that it is later reported as invalid.
-pub(crate) fn each(texts: Vec<String>) -> Vec<String> {
+pub(crate) fn split_all(texts: Vec<String>) -> Vec<String> {
     let mut seeds = Vec::with_capacity(texts.len());
     for text in texts {
         let previous_len = seeds.len();
@@ -123,6 +123,6 @@ mod tests {
     #[test]
     fn seed_strings_are_split_and_empty_strings_are_kept() {
         let texts = ["a:1,b", " \"c\"; d\n", "", " , "].map(str::to_owned).to_vec();
-        assert_eq!(each(texts), ["a:1", "b", "c", "d", "", " , "]);
+        assert_eq!(split_all(texts), ["a:1", "b", "c", "d", "", " , "]);
     }
 }

@@ -26,7 +26,7 @@ use crate::context::NodeLocal;
 use crate::joining::attempts::JoinRequester;
 use crate::joining::peer_file::{self, PeerFile};
 use crate::joining::{JoiningNode, discover};
-use crate::metrics::up;
+use crate::metrics::increment;
 use crate::runtime::store::RunningStore;
 use crate::runtime::{Core, LogLine, ThreadError, log, logs};
 
@@ -48,7 +48,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(60);
 pub(crate) struct RestoredSnapshot {
     pub(crate) incarnation: u32,
     /// The instance ID that the node had before the restart. The new instance must choose a different ID.
-    pub(crate) run: Option<u64>,
+    pub(crate) previous_instance: Option<u64>,
     /// The cluster labels that the node starts with. These are the configured labels, unless the label was
     /// changed at run time before the restart.
     pub(crate) labels: Labels,
@@ -154,7 +154,7 @@ pub(crate) async fn read(
 
     let mut restored = RestoredSnapshot {
         incarnation: 1,
-        run: None,
+        previous_instance: None,
         labels: labels.clone(),
         peers: Vec::new(),
         has_failed: false,
@@ -296,7 +296,7 @@ impl RestoredSnapshot {
 
         self.peers = snapshot.peers.clone();
         self.incarnation = snapshot.next_incarnation();
-        self.run = Some(snapshot.id.run());
+        self.previous_instance = Some(snapshot.id.run());
         self.record = Some(record);
         tracing::info!(
             %node, %file, incarnation = self.incarnation, peers = self.peers.len(),
@@ -325,7 +325,7 @@ impl RestoredSnapshot {
     ) -> Option<Rc<SnapshotWriter>> {
         let mut rng = rng?;
         if self.has_failed {
-            up(&local.core.counters.rejoin_failures);
+            increment(&local.core.counters.rejoin_failures);
         }
 
         let search_rng = Xoshiro256PlusPlus::from_rng(&mut rng);
@@ -369,7 +369,7 @@ fn search_for_peers(
     peers: Vec<Peer>,
     rng: Xoshiro256PlusPlus,
 ) {
-    let _ = joining.last_run.set(names_of(&peers));
+    let _ = joining.members_before_restart.set(names_of(&peers));
     let source = discover::RunningSource::from_snapshot(peers, local.core.config.join_timeout);
     joining.attempts.add_source(JoinRequester::REJOIN_FILE);
     discover::spawn_search(local, joining.clone(), source, JoinRequester::REJOIN_FILE, rng);
@@ -457,7 +457,7 @@ impl SnapshotWriter {
 
         let is_written = write_file(&node.core, &self.store, bytes).await;
         if is_written {
-            up(&node.core.counters.rejoin_saves);
+            increment(&node.core.counters.rejoin_saves);
             self.saved.replace(Some(record));
         }
         is_written
@@ -542,12 +542,12 @@ fn report_stalled_write(core: &Core, store: &RunningStore) {
 }
 
 fn report_failed_write(core: &Core, store: &RunningStore, error: ThreadError) {
-    up(&core.counters.rejoin_failures);
+    increment(&core.counters.rejoin_failures);
     core.counters.rejoin_failing.store(1, Relaxed);
 
     let error = logs::text(error);
     log!(
-        core, LogLine::NotKept, warn, file = %logs::text(store.place()), trouble = %error,
+        core, LogLine::RejoinFileNotSaved, warn, file = %logs::text(store.place()), trouble = %error,
         "cannot write the rejoin file; will retry (a restart would not see recent changes)"
     );
 }

@@ -35,7 +35,7 @@ pub(crate) struct MembershipNode {
     pub(crate) seen_broadcasts: SeenBroadcasts,
     /// The number of shared states that Delegates has registered. Without any, a push/pull does not ask Delegates for
     /// them, and a leave needs no final push/pull.
-    pub(crate) shares: Arc<AtomicUsize>,
+    pub(crate) shared_state_count: Arc<AtomicUsize>,
     /// Whether the application controls the admission of joining nodes.
-    pub(crate) gated: bool,
+    pub(crate) has_admission_control: bool,
 }

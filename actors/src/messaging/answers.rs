@@ -52,7 +52,7 @@ pub(crate) enum HandlerResult {
     /// The handler has stopped or panicked.
     HandlerGone,
     /// The result cannot be encoded or is too large. The string gives the reason.
-    Unfit(String),
+    Unencodable(String),
 }
 
 /// A message type that can be delivered to a handler, and whose result can be sent back to a peer.
@@ -103,15 +103,15 @@ impl HandlerResult {
 
         match encoded {
             Ok(Ok(bytes)) if bytes.len() <= max => Self::Reply(bytes),
-            Ok(Ok(bytes)) => Self::Unfit(format!("reply too large: {} bytes (max {max})", bytes.len())),
-            Ok(Err(reason)) | Err(reason) => Self::Unfit(reason),
+            Ok(Ok(bytes)) => Self::Unencodable(format!("reply too large: {} bytes (max {max})", bytes.len())),
+            Ok(Err(reason)) | Err(reason) => Self::Unencodable(reason),
         }
     }
 
     /// Reports a result that could not be encoded. The log omits the error, which may quote the value.
     #[inline]
     pub(crate) fn report_if_unfit(&self, core: &Core, caller: &NodeId) {
-        if matches!(self, Self::Unfit(_)) {
+        if matches!(self, Self::Unencodable(_)) {
             report_lost(core, caller, "it exceeds max_message_size, or cannot be encoded");
         }
     }
@@ -122,7 +122,7 @@ impl HandlerResult {
         match self {
             Self::Reply(bytes) => (AnswerKind::Reply, bytes),
             Self::HandlerGone => (AnswerKind::HandlerGone, Bytes::new().into()),
-            Self::Unfit(reason) => (AnswerKind::Unfit, reason.into_bytes().into()),
+            Self::Unencodable(reason) => (AnswerKind::Unfit, reason.into_bytes().into()),
         }
     }
 }
@@ -191,7 +191,7 @@ impl WaitingResponse {
 /// Counts and logs a handler's result that its caller does not get.
 #[cold]
 pub(crate) fn report_lost(core: &Core, caller: &NodeId, reason: &str) {
-    core.counters.drop(DropReason::AnswerUnfit);
+    core.counters.count_drop(DropReason::AnswerUnfit);
     let subject = Subject::Messages("responses", caller.shared_name().clone());
     let line = LogLine::ResponseLost.of(subject);
     log!(core, line, warn, peer = %logs::node(caller), why = reason, "cannot send a response");

@@ -55,7 +55,7 @@ pub(crate) fn is_gossiped(shared: &NodeShared, message: &UserBroadcast) -> bool 
 
 /// Encodes a broadcast for sending over a link. The result is a header with the origin, ID and KIND, followed
 /// by the payload.
-pub(crate) fn addressed(message: &UserBroadcast) -> Bytes {
+pub(crate) fn encode_for_link(message: &UserBroadcast) -> Bytes {
     let header = encode_header(message);
     [header.as_slice(), &message.bytes].concat().into()
 }

@@ -147,7 +147,7 @@ impl MessagingNode {
         when_alone: WhenAlone,
     ) -> Result<BroadcastSent, SendError> {
         let origin = self.core.view().local().id.clone();
-        let message = UserBroadcast { origin, id: self.core.number(), kind, bytes };
+        let message = UserBroadcast { origin, id: self.core.next_id(), kind, bytes };
 
         let names_len = name.iter().chain(&replaces).map(|name| name.len() + 1).sum();
         if names_len > MAX_NAMES_LEN {
@@ -167,8 +167,8 @@ impl MessagingNode {
             replaces,
             message,
             when_alone,
-            spread: outcome_sender,
-            own: self.broadcasts.clone(),
+            reply: outcome_sender,
+            unsent_token: self.broadcasts.clone(),
         };
         self.shared.mailboxes.queue.command(ToQueue::Broadcast(Box::new(request)))?;
         Ok(BroadcastSent(Outcome::new(outcome_receiver, &self.core)))

@@ -75,7 +75,7 @@ impl MessagingNode {
         let (reply, response) = oneshot::channel();
         let request = OutboundMessage {
             trace: trace.map(Box::new),
-            what: MessageKind::Ask(handler, deadline.into_std()),
+            kind: MessageKind::Ask(handler, deadline.into_std()),
             find_type: Some(MessageType::find::<M>),
             bytes,
             report: DeliveryReport::Ask(Some(reply)),

@@ -40,16 +40,16 @@ impl Senders {
 
     /// Returns whether `from` is a known address of the member.
     pub(crate) fn is_known_address(&self, member: &Member, from: IpAddr) -> bool {
-        self.speaks_for(member.addr, from)
+        self.is_source_of(member.addr, from)
     }
 
     /// Returns whether `from` is a known source address of the node that advertises `addr`.
-    pub(crate) fn speaks_for(&self, addr: SocketAddr, from: IpAddr) -> bool {
+    pub(crate) fn is_source_of(&self, addr: SocketAddr, from: IpAddr) -> bool {
         self.addresses.borrow().speaks(addr, from)
     }
 
     /// Returns whether `from` belongs to the member. If the address is not known yet, pings the member first.
-    pub(crate) async fn proves(&self, shared: &NodeShared, member: &Member, from: IpAddr) -> bool {
+    pub(crate) async fn verify(&self, shared: &NodeShared, member: &Member, from: IpAddr) -> bool {
         if self.is_known_address(member, from) {
             return true;
         }
@@ -69,7 +69,7 @@ async fn ping_until_acked(shared: &NodeShared, member: &Member) {
     for _ in 0..MAX_PING_ATTEMPTS {
         let (reply, response) = oneshot::channel();
         let target = Box::new((member.id.clone(), member.addr));
-        shared.push_update(ToDetector::Ping { target, then: Box::new(AfterPing::Report(reply)) });
+        shared.push_update(ToDetector::Ping { target, after_ping: Box::new(AfterPing::Report(reply)) });
 
         if let Ok(Ok(_round_trip)) = response.await {
             return;

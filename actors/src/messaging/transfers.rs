@@ -9,14 +9,14 @@ use crate::runtime::Core;
 /// The transfers in progress.
 #[derive(Default)]
 pub(crate) struct Transfers {
-    /// Each transfer has a number from [`Core::number`], so an older transfer has a lower number.
+    /// Each transfer has a number from [`Core::next_id`], so an older transfer has a lower number.
     numbers: Mutex<SortedSet<u64>>,
 }
 
 impl Transfers {
     /// Records a transfer, which lasts until the returned guard is dropped.
     pub(crate) fn begin(self: &Arc<Self>, core: &Core) -> Transfer {
-        let number = core.number();
+        let number = core.next_id();
         lock(&self.numbers).insert(number);
         Transfer { transfers: self.clone(), number }
     }

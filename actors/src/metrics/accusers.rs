@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use memberlist_protocol::internal::lock;
 use memberlist_protocol::membership::{Accusation, Evidence, Name};
 
-use super::{LabelledCounters, up};
+use super::{LabelledCounters, increment};
 
 /// Maximum number of nodes that get their own counter for the suspicions that they raise. Suspicions raised
 /// by any further nodes are added to one shared counter.
@@ -43,7 +43,7 @@ impl Accusers {
     /// Counts a suspicion. Only members can get a counter under their own name.
     pub(crate) fn count(&self, accusation: &Accusation, is_from_this_node: bool, is_from_member: bool) {
         let by_evidence = if is_from_this_node { &self.raised_by_this_node } else { &self.raised_by_peers };
-        up(&by_evidence[evidence_index(accusation.evidence)]);
+        increment(&by_evidence[evidence_index(accusation.evidence)]);
 
         let accuser = &accusation.by;
         let mut by_name = lock(&self.by_name);
@@ -56,7 +56,7 @@ impl Accusers {
         if is_from_member && !is_reserved_name && by_name.len() < MAX_NAMED_ACCUSERS {
             by_name.insert(accuser.clone(), 1);
         } else {
-            up(&self.unnamed);
+            increment(&self.unnamed);
         }
     }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use memberlist_protocol::wire::message::Receipt;
 
-use super::up;
+use super::increment;
 
 /// The lane names, in order of priority.
 pub(super) const NAMES: [&str; 3] = ["urgent", "ordered", "bulk"];
@@ -25,7 +25,7 @@ pub(crate) struct LaneCounters {
 impl LaneCounters {
     /// Counts one message of this size that was queued for sending.
     pub(crate) fn queued(&self, bytes: usize) {
-        up(&self.queued);
+        increment(&self.queued);
         self.queued_bytes.fetch_add(bytes as u64, Relaxed);
     }
 
@@ -35,7 +35,7 @@ impl LaneCounters {
         self.received.fetch_add(count, Relaxed);
         self.received_bytes.fetch_add(bytes as u64, Relaxed);
         if last_receipt != Receipt::Taken {
-            up(&self.refused);
+            increment(&self.refused);
         }
     }
 

@@ -75,33 +75,33 @@ impl<const N: usize> std::ops::Deref for LabelledCounters<N> {
 }
 
 /// Increments a counter.
-pub(crate) fn up(counter: &AtomicU64) {
+pub(crate) fn increment(counter: &AtomicU64) {
     counter.fetch_add(1, Relaxed);
 }
 
 impl Counters {
     /// Increments the drop counter for `reason`.
-    pub(crate) fn drop(&self, reason: impl Into<Reason>) {
-        up(&self.dropped[reason.into().index]);
+    pub(crate) fn count_drop(&self, reason: impl Into<Reason>) {
+        increment(&self.dropped[reason.into().index]);
     }
 
     /// Adds `count` to the drop counter for `reason`.
-    pub(crate) fn drop_many(&self, reason: impl Into<Reason>, count: usize) {
+    pub(crate) fn count_drops(&self, reason: impl Into<Reason>, count: usize) {
         self.dropped[reason.into().index].fetch_add(count as u64, Relaxed);
     }
 
     /// Returns the number of messages that this node has received or delivered over links, excluding the bulk lane.
-    pub(crate) fn small(&self) -> u64 {
+    pub(crate) fn non_bulk_messages(&self) -> u64 {
         let [urgent, ordered, _bulk] = &self.lanes;
         urgent.delivered_and_received() + ordered.delivered_and_received()
     }
 
     pub(crate) fn sent(&self, message: &Message) {
-        up(&self.sent[message.kind()]);
+        increment(&self.sent[message.kind()]);
     }
 
     pub(crate) fn received(&self, message: &Message) {
-        up(&self.received[message.kind()]);
+        increment(&self.received[message.kind()]);
     }
 
     /// Counts the messages that a peer has accepted.
@@ -116,12 +116,12 @@ impl Counters {
 
     /// Counts a broadcast that arrived in a relay message.
     pub(crate) fn received_relay(&self) {
-        up(&self.received[Message::USER]);
+        increment(&self.received[Message::USER]);
     }
 
     pub(crate) fn restarted(&self, actor: &str) {
         if let Some(index) = ACTORS.iter().position(|name| *name == actor) {
-            up(&self.restarts[index]);
+            increment(&self.restarts[index]);
         }
     }
 
@@ -192,16 +192,16 @@ mod tests {
     fn drop_reasons_have_a_counter_and_a_name_each() {
         let counters = Counters::default();
         for error in WireError::ALL {
-            counters.drop(error);
+            counters.count_drop(error);
         }
         for ignored in UpdateDropReason::ALL {
-            counters.drop(ignored);
+            counters.count_drop(ignored);
         }
         for unheard in Unheard::ALL {
-            counters.drop(unheard);
+            counters.count_drop(unheard);
         }
         for reason in DropReason::ALL {
-            counters.drop(*reason);
+            counters.count_drop(*reason);
         }
         let dropped = counters.read().dropped;
         assert_eq!(dropped.len(), REASON_COUNT);

@@ -66,7 +66,7 @@ pub enum JoinError {
     #[error("no seeds were given")]
     NoSeeds,
     /// A seed does not have the form `host:port`, `host` or `name/host:port`.
-    #[error("bad seed {seed:?}: {}", why(.seed, .reason))]
+    #[error("bad seed {seed:?}: {}", explain_bad_seed(.seed, .reason))]
     BadSeed {
         /// The seed, truncated to 300 characters.
         seed: String,
@@ -133,7 +133,7 @@ pub enum JoinError {
 memberlist_protocol::debug_as_display!(JoinError);
 
 /// Returns an explanation of why a seed address is invalid, including a suggested correction if one is known.
-pub(crate) fn why(seed: &str, reason: &str) -> String {
+pub(crate) fn explain_bad_seed(seed: &str, reason: &str) -> String {
     match seed.parse::<memberlist_protocol::config::address::Seed>() {
         Err(error) if error.reason == reason => error.why(),
         // The seed was truncated, so parsing it again gives a different result.

@@ -42,7 +42,7 @@ impl<M: PeerMessage> Message for Upload<M> {
 pub struct Body {
     pub(crate) pieces: mpsc::Receiver<BodyPiece>,
     /// Whether the stream has yielded its end or its error.
-    pub(crate) over: bool,
+    pub(crate) has_ended: bool,
 }
 
 /// A chunk of an upload body, or the marker for the end of the body.
@@ -56,19 +56,19 @@ impl Stream for Body {
     type Item = io::Result<Bytes>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if self.over {
+        if self.has_ended {
             return Poll::Ready(None);
         }
 
         match std::task::ready!(self.pieces.poll_recv(cx)) {
             Some(BodyPiece::Bytes(bytes)) => Poll::Ready(Some(Ok(bytes))),
             Some(BodyPiece::End) => {
-                self.over = true;
+                self.has_ended = true;
                 Poll::Ready(None)
             }
             // The channel has closed before the end of the body.
             None => {
-                self.over = true;
+                self.has_ended = true;
                 let error = io::Error::new(io::ErrorKind::UnexpectedEof, "the upload was interrupted");
                 Poll::Ready(Some(Err(error)))
             }

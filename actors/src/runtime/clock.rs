@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 /// The limit for durations that are added to an instant, which avoids an overflow.
-pub(crate) const FAR: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
+pub(crate) const MAX_DURATION: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
 
 /// Returns the current time of tokio's clock, which a test may have paused.
 #[inline]
@@ -30,7 +30,7 @@ pub(crate) fn is_paused() -> bool {
 
 /// Returns the instant that is `duration` from now. The duration is capped at 30 years.
 pub fn after(duration: Duration) -> Instant {
-    now() + duration.min(FAR)
+    now() + duration.min(MAX_DURATION)
 }
 
 /// The clock whose readings a node sends to its peers. It counts milliseconds since the node started.
@@ -51,6 +51,6 @@ impl NodeClock {
     /// Returns the instant at which the clock shows `reading`.
     #[inline]
     pub(crate) fn instant_of(&self, reading: u64) -> Instant {
-        self.started_at + Duration::from_millis(reading).min(FAR)
+        self.started_at + Duration::from_millis(reading).min(MAX_DURATION)
     }
 }

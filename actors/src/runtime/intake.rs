@@ -78,7 +78,7 @@ impl Core {
         }
 
         intake.finish(1);
-        self.counters.drop(DropReason::HandlerLeaving);
+        self.counters.count_drop(DropReason::HandlerLeaving);
         None
     }
 }

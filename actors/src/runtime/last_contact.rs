@@ -40,7 +40,7 @@ impl ContactClock {
     ///
     /// The answer may end an outage that was long enough for peers to declare this node dead. In that case,
     /// returns the duration of the outage. Otherwise, returns `None`.
-    pub(crate) fn answered(
+    pub(crate) fn record_answer(
         &self,
         sent_at: Instant,
         config: &Config,

@@ -103,7 +103,7 @@ pub(crate) struct Core {
     pub(crate) closing: Latest<bool>,
     /// A copy of the `closing` flag that can be shared with handles that outlive the node.
     pub(crate) stopped: Arc<AtomicBool>,
-    /// The ID that [`Core::number`] returns next.
+    /// The ID that [`Core::next_id`] returns next.
     next_number: AtomicU64,
 }
 
@@ -154,12 +154,12 @@ impl Core {
     }
 
     /// Returns the next value of a node-wide counter, for use as a unique ID.
-    pub(crate) fn number(&self) -> u64 {
+    pub(crate) fn next_id(&self) -> u64 {
         self.next_number.fetch_add(1, Relaxed)
     }
 
     /// Returns the member with this ID (name and instance), if that member is alive or suspect.
-    pub(crate) fn present(&self, id: &NodeId) -> Option<Arc<Member>> {
+    pub(crate) fn live_member(&self, id: &NodeId) -> Option<Arc<Member>> {
         let view = self.view.borrow();
         view.get(id.name()).filter(|member| member.id == *id && member.state.is_present()).cloned()
     }
@@ -186,7 +186,7 @@ impl Core {
     pub(crate) fn link_event(&self, event: &LinkEvent) {
         let is_queued_for_all = self.link_events.publish(event);
         if !is_queued_for_all {
-            self.counters.drop(DropReason::LinkUnheard);
+            self.counters.count_drop(DropReason::LinkUnheard);
         }
     }
 
@@ -204,12 +204,12 @@ impl Core {
     ///
     /// The answer may end an outage that was long enough for peers to declare this node dead. In that case,
     /// returns the duration of the outage. Otherwise, returns `None`.
-    pub(crate) fn answered(&self, sent_at: Instant, member_count: usize) -> Option<Duration> {
-        self.contact.answered(sent_at, &self.config, member_count)
+    pub(crate) fn record_answer(&self, sent_at: Instant, member_count: usize) -> Option<Duration> {
+        self.contact.record_answer(sent_at, &self.config, member_count)
     }
 
     /// Records that this node has just been in contact with a peer.
     pub(crate) fn record_contact(&self, member_count: usize) {
-        let _ = self.answered(now(), member_count);
+        let _ = self.record_answer(now(), member_count);
     }
 }

@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 /// The time at which a request entered a queue, and its deadline.
 #[derive(Clone, Copy)]
 pub(crate) struct RequestTimes {
-    pub(crate) since: Instant,
-    pub(crate) until: Instant,
+    pub(crate) queued_at: Instant,
+    pub(crate) deadline: Instant,
 }
 
 impl RequestTimes {
     pub(crate) fn timeout(self) -> Duration {
-        self.until.saturating_duration_since(self.since)
+        self.deadline.saturating_duration_since(self.queued_at)
     }
 }
 
@@ -46,14 +46,14 @@ impl Overload {
     #[inline]
     pub(crate) fn start_by(&self, request: RequestTimes, divisor: u32, now: Instant) -> Instant {
         if !self.is_active(now) {
-            return request.until;
+            return request.deadline;
         }
 
         // The expiry of a short timeout must not cost a request with a long timeout much of its time.
         let timeout = self.expired_timeout.min(request.timeout());
         let time_for_queue = timeout / divisor;
         let time_for_handler = timeout - time_for_queue;
-        request.until - time_for_handler
+        request.deadline - time_for_handler
     }
 }
 
@@ -70,10 +70,10 @@ mod tests {
         overload.note_expiry(secs(2), start);
 
         let longest_wait = |queued_after, timeout| {
-            let since = start + secs(queued_after);
-            let request = RequestTimes { since, until: since + secs(timeout) };
-            let start_by = overload.start_by(request, 2, since);
-            (start_by - since).as_secs()
+            let queued_at = start + secs(queued_after);
+            let request = RequestTimes { queued_at, deadline: queued_at + secs(timeout) };
+            let start_by = overload.start_by(request, 2, queued_at);
+            (start_by - queued_at).as_secs()
         };
         assert_eq!([4, 10, 100].map(|timeout| longest_wait(9, timeout)), [2, 5, 95]);
         assert_eq!([4, 10, 100].map(|timeout| longest_wait(10, timeout)), [4, 10, 100]);

@@ -144,7 +144,7 @@ impl RefusedPeers {
     }
 
     /// Returns the peers that were refused less than `window` ago, each with its [`RefusedPeer::is_name_taken`].
-    pub(crate) fn lately(&self, window: Duration) -> Vec<(Subject, bool)> {
+    pub(crate) fn recent(&self, window: Duration) -> Vec<(Subject, bool)> {
         let now = now();
         lock(&self.entries)
             .iter()

@@ -102,7 +102,7 @@ impl Restarts {
     fn report(&self, panic: String) {
         let core = &self.core;
         core.counters.restarted(BACKGROUND);
-        core.counters.drop(DropReason::Panicked);
+        core.counters.count_drop(DropReason::Panicked);
 
         // The panic may have come from the application's log subscriber.
         let _ = catch(|| {
@@ -123,7 +123,7 @@ impl Restarts {
 pub(crate) fn report_panic(core: Arc<Core>, task: &'static str, future: SendTask) -> SendTask {
     Box::pin(async move {
         if let Err(panic) = CatchPanic(future).await {
-            core.counters.drop(DropReason::Panicked);
+            core.counters.count_drop(DropReason::Panicked);
             log!(core, LogLine::Panicked(task), error, task, panic = %logs::text(panic), "task panicked");
         }
     })

@@ -118,7 +118,7 @@ pub(crate) fn report_undecodable(core: &Core, peer: &NodeId, kind: &'static str,
     let why = core.mismatches.note_refusal(peer, kind, Direction::Outgoing);
 
     let subject = Subject::Messages(kind, peer.shared_name().clone());
-    let line = LogLine::Unread.of(subject);
+    let line = LogLine::PeerCannotDecode.of(subject);
     let peer = logs::node(peer);
     match why {
         Some(why) => log!(core, line, warn[MessageTypes], kind, sent, %peer, %why, "{TEXT}"),

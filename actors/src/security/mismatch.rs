@@ -50,7 +50,11 @@ fn key_id_at(packet: &[u8], offset: usize) -> Option<KeyId> {
 }
 
 /// Describes how a dropped packet's key or label differs from this node's, and suggests what to check.
-pub(crate) fn compared(credentials: &Credentials, error: WireError, claims: PacketClaims<'_>) -> String {
+pub(crate) fn describe_difference(
+    credentials: &Credentials,
+    error: WireError,
+    claims: PacketClaims<'_>,
+) -> String {
     let local = credentials.read();
     let difference = match (error, claims.label) {
         (WireError::Sealed, _) => {
@@ -65,7 +69,7 @@ pub(crate) fn compared(credentials: &Credentials, error: WireError, claims: Pack
             format!("the sender does not encrypt (this node's keys: {local_keys}); ")
         }
         (WireError::Label, Some(label)) => {
-            let sender_label = labelled(label);
+            let sender_label = describe_label(label);
             let local_labels = describe_labels(&local.labels);
             format!("the sender uses {sender_label}, but this node accepts {local_labels}; ")
         }
@@ -75,8 +79,8 @@ pub(crate) fn compared(credentials: &Credentials, error: WireError, claims: Pack
 }
 
 /// Returns a one-line explanation of why a packet or stream was dropped.
-pub(crate) fn explained(credentials: &Credentials, error: WireError, claims: PacketClaims<'_>) -> String {
-    format!("{error}: {}", compared(credentials, error, claims))
+pub(crate) fn describe_drop(credentials: &Credentials, error: WireError, claims: PacketClaims<'_>) -> String {
+    format!("{error}: {}", describe_difference(credentials, error, claims))
 }
 
 /// The explanation for traffic that is dropped because it comes from outside the allowed networks.
@@ -85,7 +89,7 @@ pub(crate) const OTHER_NETWORK: &str = "the sender's address is not in cidrs_all
 /// Counts and records a stream that is refused because `from` is outside the allowed networks. `bound` is the
 /// address on which this node listens.
 pub(crate) fn refused_stream(core: &Core, from: IpAddr, bound: IpAddr) {
-    core.counters.drop(DropReason::NotAllowedStream);
+    core.counters.count_drop(DropReason::NotAllowedStream);
     core.refused.note(&Subject::Host(from), || OTHER_NETWORK.to_owned());
 
     let advertised = core.view.borrow().local().addr.ip();
@@ -113,7 +117,7 @@ pub(crate) fn refused(
     addr: SocketAddr,
     peer_versions: Option<Versions>,
 ) {
-    core.counters.drop(DropReason::refused(refusal));
+    core.counters.count_drop(DropReason::refused(refusal));
 
     let version_difference = match (refusal, peer_versions) {
         (Refusal::Version, Some(peer_versions)) => {
@@ -172,12 +176,12 @@ fn describe_keys(keys: &[Key]) -> String {
 /// Lists every label that this node accepts, starting with its own.
 fn describe_labels(labels: &Labels) -> String {
     let all_labels = std::iter::once(&labels.own).chain(&labels.accepted);
-    let descriptions: Vec<_> = all_labels.map(|label| labelled(label.as_bytes())).collect();
+    let descriptions: Vec<_> = all_labels.map(|label| describe_label(label.as_bytes())).collect();
     list(descriptions.iter())
 }
 
 /// Formats a cluster label so that it can be inserted into a diagnostic message.
-pub(crate) fn labelled(label: &[u8]) -> String {
+pub(crate) fn describe_label(label: &[u8]) -> String {
     if label.is_empty() {
         return "no label".to_owned();
     }

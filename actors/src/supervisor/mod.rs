@@ -188,13 +188,13 @@ impl Supervisor {
             }
             observer(event);
         };
-        let supervisor = Self::with_pulse(policy, logging_observer, None);
+        let supervisor = Self::with_heartbeat(policy, logging_observer, None);
         supervisor.send(Command::WarnOnDrop);
         supervisor
     }
 
     /// Starts a supervisor with a heartbeat, which the watchdog uses to detect stalled handlers.
-    pub(crate) fn with_pulse(
+    pub(crate) fn with_heartbeat(
         policy: RestartPolicy,
         observer: impl FnMut(Event) + 'static,
         heartbeat: Option<Arc<Heartbeat>>,

@@ -122,7 +122,7 @@ impl<'a> Search<'a> {
         }
 
         let reported_members = self.reported.values().flatten().cloned().collect();
-        *lock(&node.unmet) = reported_members;
+        *lock(&node.unknown_dead_members) = reported_members;
     }
 
     fn handle_response(&mut self, peer_id: NodeId, response: DeadMembers) {

@@ -391,7 +391,7 @@ async fn send_command<T>(
     let message = ToTransport::Command { member, command: build_command(reply) };
     let is_queued = node.shared.mailboxes.transport.command(message).is_ok();
     if !is_queued {
-        node.core.counters.drop(DropReason::InboxControl);
+        node.core.counters.count_drop(DropReason::InboxControl);
         return Err("this node is overloaded or stopping".into());
     }
 

@@ -338,7 +338,7 @@ fn begin(cluster: &Cluster) -> Instant {
     node.replicas.begin_shutdown();
     let earlier_start = node.begin_shutdown();
     if let Some(start) = earlier_start {
-        return start.at;
+        return start.began_at;
     }
 
     tracing::info!(node = cluster.view().local().name(), "graceful shutdown has begun");

@@ -115,7 +115,7 @@ impl SignalThread {
             // Another listener may just have begun the shutdown because of the same signal.
             Kind::WithDrain => {
                 let shutdown_start = cluster.node().life.borrow().shutdown;
-                shutdown_start.is_none_or(|start| now() < start.at + DUPLICATE_WINDOW)
+                shutdown_start.is_none_or(|start| now() < start.began_at + DUPLICATE_WINDOW)
             }
             Kind::WithoutDrain => !self.controls.borrow().was_asked_to_stop,
         }

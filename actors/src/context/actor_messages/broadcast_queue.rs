@@ -87,10 +87,10 @@ pub(crate) struct BroadcastRequest {
     pub(crate) gossiped: bool,
     pub(crate) when_alone: WhenAlone,
     /// Tells the caller whether the broadcast has spread.
-    pub(crate) spread: Reply<Result<(), NotSent>>,
+    pub(crate) reply: Reply<Result<(), NotSent>>,
     /// A reference-counted token that is held until the broadcast has been sent. A leaving node checks the
     /// token's reference count to find out whether any of its own broadcasts are still unsent.
-    pub(crate) own: Arc<()>,
+    pub(crate) unsent_token: Arc<()>,
 }
 
 impl Item for ToQueue {

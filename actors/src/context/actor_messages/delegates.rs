@@ -39,7 +39,7 @@ pub(crate) struct SharedStateRegistration {
     pub(crate) number: u64,
     pub(crate) key: &'static str,
     /// The message type of the state, or `None` if the application encodes the state itself.
-    pub(crate) of: Option<MessageType>,
+    pub(crate) state_type: Option<MessageType>,
     /// Asked for the current state when a peer needs it.
     pub(crate) export: Recipient<Export>,
     /// The peers' copies of the state, which wait to be merged.

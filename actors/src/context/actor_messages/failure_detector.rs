@@ -66,7 +66,7 @@ messages! {
     "stream_closed" StreamClosed(ClosedStream),
     /// Requests a ping to check whether `target` answers. Sent by the `Cluster` handle or by any other part
     /// of the node.
-    "ask" Ping { target: Box<(NodeId, SocketAddr)>, then: Box<AfterPing> },
+    "ask" Ping { target: Box<(NodeId, SocketAddr)>, after_ping: Box<AfterPing> },
     /// Reports that a member has pinged this node over a stream because the member's datagram pings went
     /// unanswered. Sent by `Transport`.
     "stream_only" StreamOnly(Box<NodeId>),
@@ -97,7 +97,7 @@ impl Item for ToDetector {
                 ping.target.name().len() + ping.from.name().len()
             }
             Self::Ack { payload, .. } => payload.len(),
-            Self::Ping { then: after_ping, .. } => match &**after_ping {
+            Self::Ping { after_ping, .. } => match &**after_ping {
                 AfterPing::Send(datagram) => datagram.bytes.len(),
                 AfterPing::Report(_)
                 | AfterPing::FallBackToStreams(_)

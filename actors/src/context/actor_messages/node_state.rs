@@ -44,7 +44,7 @@ messages! {
     "merge" Merge {
         peer: Box<State>,
         admitted: bool,
-        why: PushPull,
+        purpose: PushPull,
         millis: u32,
         reply: Reply<Result<NodeId, Refusal>>
     },

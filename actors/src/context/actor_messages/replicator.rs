@@ -1,6 +1,6 @@
 //! Messages for the Replicator actor, which keeps shared maps in sync with peers and with their files.
 //!
-//! In the messages, `map` is the ID that a shared map is assigned when it is opened, and `within` is a timeout.
+//! In the messages, `map_id` is the ID that a shared map is assigned when it is opened.
 
 use std::time::Duration;
 
@@ -18,21 +18,21 @@ messages! {
 
     /// Reports that a shared map was opened or has changed, so the map may need to be replicated. Sent by a
     /// handle to the map, or by one of the map's background tasks when it finishes.
-    "advance" Advance { map: u64 },
+    "advance" RunTurn { map_id: u64 },
     /// Waits until this node's writes to a shared map have been replicated to the other nodes and saved to
     /// the map's file, and then replies. Sent by a handle to the map.
-    "flush" Flush { map: u64, within: Duration, reply: Reply<FlushReport> },
+    "flush" Flush { map_id: u64, timeout: Duration, reply: Reply<FlushReport> },
     /// Fetches the latest entries from every reachable node that holds a replica of the map. Sent by a handle
     /// to the map.
-    "refresh" Refresh { map: u64, within: Duration, reply: Reply<FlushReport> },
+    "refresh" Refresh { map_id: u64, timeout: Duration, reply: Reply<FlushReport> },
     /// Asks another node for entries that this node's copy of the map may have evicted. Sent by the session store.
-    "look_up" LookUp { map: u64, keys: Vec<Vec<u8>>, reply: Reply<Option<Vec<Write>>> },
+    "look_up" LookUp { map_id: u64, keys: Vec<Vec<u8>>, reply: Reply<Option<Vec<Write>>> },
     /// Hands off the map's entries to other nodes, and then releases the local replica. Sent by a handle to
     /// the map.
-    "close" Close { map: u64, within: Duration, reply: Reply<FlushReport> },
+    "close" Close { map_id: u64, timeout: Duration, reply: Reply<FlushReport> },
     /// Hands off all shared maps to other nodes. The reply lists the maps whose entries will be lost when
     /// this node stops. Sent while the node is leaving the cluster.
-    "hand_over" HandOver { within: Duration, reply: Reply<Vec<String>> },
+    "hand_over" HandOver { timeout: Duration, reply: Reply<Vec<String>> },
 }
 
 impl Item for ToReplicator {}

@@ -101,7 +101,7 @@ pub(crate) struct OutboundUpload {
     pub(crate) to: NodeId,
     pub(crate) handler: HandlerName<'static>,
     /// The type of the message that accompanies the body.
-    pub(crate) of: MessageType,
+    pub(crate) message_type: MessageType,
     /// That message, encoded.
     pub(crate) head: Bytes,
     /// The body, as the application writes it.
@@ -121,16 +121,16 @@ messages! {
     /// Starts an upload to a peer. Sent by a `Peer` handle.
     "upload" Upload(OutboundUpload),
     /// Starts a push/pull with the member at `addr`. Sent by `NodeState`.
-    "push_pull" PushPull { addr: SocketAddr, why: PushPull },
+    "push_pull" PushPull { addr: SocketAddr, purpose: PushPull },
     /// Reports this node's previous instance ID. Sent by `NodeState` after the node has rejoined as a new
     /// instance. `Transport` needs the ID because peers briefly keep addressing packets to the previous
     /// instance.
     "former_run" FormerRun(u64),
     /// Sends a command to one member as part of a cluster-wide operation, such as a key rotation.
     "order" Command { member: Arc<Member>, command: MemberCommand },
-    /// Starts a push/pull with the node at `addr`, in order to join or reconnect to a cluster. `whom` is the
+    /// Starts a push/pull with the node at `addr`, in order to join or reconnect to a cluster. `expected_name` is the
     /// name that the remote node is required to have, if any.
-    "join" Join { addr: SocketAddr, whom: Option<Name>, why: PushPull, reply: Reply<Result<NodeId, JoinFailure>> },
+    "join" Join { addr: SocketAddr, expected_name: Option<Name>, purpose: PushPull, reply: Reply<Result<NodeId, JoinFailure>> },
 }
 
 impl Item for ToTransport {}

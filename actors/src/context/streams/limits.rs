@@ -111,7 +111,7 @@ impl StreamLimits {
         }
         self.acquire(category);
         let usage = Usage { category, from };
-        Some(StreamPermit(self.clone(), Cell::new(usage)))
+        Some(StreamPermit { limits: self.clone(), usage: Cell::new(usage) })
     }
 
     fn acquire(&self, category: StreamUse) {
@@ -140,13 +140,16 @@ struct Usage {
 }
 
 /// A permit that counts one open stream against the stream limits until it is dropped.
-pub(crate) struct StreamPermit(pub(crate) Rc<StreamLimits>, Cell<Usage>);
+pub(crate) struct StreamPermit {
+    pub(crate) limits: Rc<StreamLimits>,
+    usage: Cell<Usage>,
+}
 
 impl StreamPermit {
     /// Moves the stream to `category`, so that it no longer counts against its former limits. Returns false if
     /// the limit of `category` has been reached.
     pub(crate) fn promote(&self, category: StreamUse) -> bool {
-        let Self(limits, usage) = self;
+        let Self { limits, usage } = self;
         if !limits.has_room(category, 0) {
             return false;
         }
@@ -159,14 +162,14 @@ impl StreamPermit {
 
     /// Returns whether other streams are waiting for the capacity that this permit occupies.
     pub(crate) fn is_wanted(&self) -> bool {
-        let Self(limits, usage) = self;
+        let Self { limits, usage } = self;
         usage.get().from.is_some_and(|from| limits.is_crowded(from))
     }
 }
 
 impl Drop for StreamPermit {
     fn drop(&mut self) {
-        let Self(limits, usage) = self;
+        let Self { limits, usage } = self;
         limits.release(usage.get());
     }
 }

@@ -28,7 +28,7 @@ pub(crate) use framed::{FramedStream, StreamCredentials};
 use crate::context::NodeLocal;
 use crate::context::actor_messages::ToDetector;
 use crate::context::streams::limits::StreamPermit;
-use crate::metrics::{DropReason, up};
+use crate::metrics::{DropReason, increment};
 use crate::network::Connection;
 use crate::network::fault::{TlsFault, TlsFaultKind};
 use crate::runtime::{Core, LogLine, Subject, log};
@@ -38,16 +38,16 @@ pub(crate) const MAX_PING: usize = 2048;
 
 /// Counts a failed stream in the metrics, labelled with the reason for the failure. TLS failures and
 /// revocations are also logged.
-pub(crate) fn count(core: &Core, failure: &StreamError) {
+pub(crate) fn report_failure(core: &Core, failure: &StreamError) {
     match failure {
-        StreamError::Timeout => core.counters.drop(DropReason::StreamTimeout),
-        StreamError::Broken(_) => core.counters.drop(DropReason::StreamBroken),
-        StreamError::Wire(error) => core.counters.drop(*error),
-        StreamError::OtherWire => core.counters.drop(WireError::WireVersion),
-        StreamError::Refused(_) => core.counters.drop(DropReason::StreamRefused),
+        StreamError::Timeout => core.counters.count_drop(DropReason::StreamTimeout),
+        StreamError::Broken(_) => core.counters.count_drop(DropReason::StreamBroken),
+        StreamError::Wire(error) => core.counters.count_drop(*error),
+        StreamError::OtherWire => core.counters.count_drop(WireError::WireVersion),
+        StreamError::Refused(_) => core.counters.count_drop(DropReason::StreamRefused),
         StreamError::Tls(fault) => report_tls_fault(core, fault),
         StreamError::Revoked(_) => {
-            core.counters.drop(DropReason::StreamRevoked);
+            core.counters.count_drop(DropReason::StreamRevoked);
             log!(core, LogLine::StreamRevoked, info, "stream closed: {failure}");
         }
         StreamError::Unserved => {}
@@ -62,7 +62,7 @@ fn report_tls_fault(core: &Core, fault: &TlsFault) {
         TlsFaultKind::Cut => (DropReason::TlsCut, LogLine::TlsCut),
         TlsFaultKind::Broken(_) => (DropReason::TlsBroken, LogLine::TlsBroken),
     };
-    core.counters.drop(reason);
+    core.counters.count_drop(reason);
 
     let peer_addr = fault.with;
     let host = Subject::Host(peer_addr.ip());
@@ -80,7 +80,7 @@ pub(crate) async fn dial(
     addr: SocketAddr,
     timeout: Duration,
 ) -> Result<Box<dyn Connection>, StreamError> {
-    up(&local.core.counters.streams_dialled);
+    increment(&local.core.counters.streams_dialled);
     FramedStream::within(timeout, local.endpoint.dial(addr)).await
 }
 
@@ -100,7 +100,7 @@ pub(crate) async fn ping(
     let dialing = local.endpoint.dial_and_report(addr, Box::new(on_connected));
 
     let exchange = async {
-        up(&local.core.counters.streams_dialled);
+        increment(&local.core.counters.streams_dialled);
         let connection = FramedStream::within(local.core.config.tcp_timeout, dialing).await?;
         let mut stream = FramedStream::new(local, connection);
         stream.open(StreamKind::Ping).await?;
@@ -157,7 +157,7 @@ pub(crate) async fn answers_ping(
     let bytes = wire.encoded(&ping, MAX_PING).map_err(|_| WireError::TooLong)?;
     stream.write(&[&bytes]).await?;
 
-    let frame = stream.answer(MAX_PING).await?;
+    let frame = stream.read_answer(MAX_PING).await?;
     let response = wire.decode(&frame)?;
     Ok(matches!(response, Message::Ack(ack) if ack.seq == seq))
 }

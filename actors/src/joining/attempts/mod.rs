@@ -42,7 +42,7 @@ const UNDECIDED_GROUP_TIME: Duration = Duration::from_secs(10);
 pub(crate) enum JoinRequester {
     /// The application requested the join. The node tries every seed address. If the node had left the
     /// cluster, it rejoins.
-    Program,
+    Application,
     /// A seed source with a fixed list of seeds requested the join. The node skips seed addresses that belong
     /// to current members.
     FixedSource(usize),
@@ -159,7 +159,7 @@ impl Attempts {
     }
 
     /// Records that the application or its platform checks the readiness.
-    pub(crate) fn note_probe(&self) {
+    pub(crate) fn note_readiness_check(&self) {
         let mut state = self.current();
         if state.decision_at_first_probe.is_none() {
             state.decision_at_first_probe = Some(state.decision);
@@ -353,7 +353,7 @@ impl AttemptsState {
         match requester {
             // An explicit join is not repeated, so a refusal in its result would never end. It counts only if there
             // is nothing else.
-            JoinRequester::Program => !self.has_seeds(),
+            JoinRequester::Application => !self.has_seeds(),
             source => source != JoinRequester::REJOIN_FILE,
         }
     }

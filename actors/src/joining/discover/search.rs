@@ -25,7 +25,7 @@ use crate::joining::attempts::JoinRequester;
 use crate::joining::health::JoinHealth;
 use crate::joining::search_result::SearchResult;
 use crate::joining::{join, seed};
-use crate::metrics::{DropReason, up};
+use crate::metrics::{DropReason, increment};
 use crate::public_types::errors::Refusal;
 use crate::public_types::{JoinError, Joined};
 use crate::runtime::{Core, LogLine, Subject, ThreadError, log, logs};
@@ -49,7 +49,7 @@ impl SeedSource {
     pub(crate) fn new<D: Discover>(source: D) -> Self {
         let name = logs::text(source.called()).to_string().into();
         match source.fixed() {
-            Some(seeds) => Self { name, fixed: seed::each(seeds), dynamic: None },
+            Some(seeds) => Self { name, fixed: seed::split_all(seeds), dynamic: None },
             None => Self { name, fixed: Vec::new(), dynamic: Some(Box::new(source)) },
         }
     }
@@ -196,7 +196,7 @@ async fn search_repeatedly(
 /// Queries a seed source once, and joins the seeds that are not yet members. Returns true if a seed rejected
 /// this node because the node's name is in use.
 async fn search_once(node: &Arc<JoiningNode>, source: &RunningSource, requester: JoinRequester) -> bool {
-    up(&node.core.counters.discoveries);
+    increment(&node.core.counters.discoveries);
     let seeds = match query_seeds(&node.core, source).await {
         Ok(seeds) => seeds,
         Err(error) => {
@@ -270,10 +270,10 @@ async fn reconnect_quickly(
 /// Makes one attempt to reconnect to the seeds of `source` that have left or failed. Returns true if a seed
 /// was reached. This function does not log failures, because the periodic search logs them.
 async fn retry_lost_seeds(node: &Arc<JoiningNode>, source: &RunningSource, requester: JoinRequester) -> bool {
-    up(&node.core.counters.discoveries);
+    increment(&node.core.counters.discoveries);
     // Query the source again, because an address that it has stopped listing may belong to another cluster.
     let Ok(seeds) = query_seeds(&node.core, source).await else {
-        up(&node.core.counters.discoveries_failed);
+        increment(&node.core.counters.discoveries_failed);
         return false;
     };
 
@@ -296,9 +296,9 @@ async fn query_seeds(core: &Core, source: &RunningSource) -> SourceResult {
         SourceSeeds::Snapshot(_) => Vec::new(),
     };
 
-    let mut seeds = seed::each(texts);
+    let mut seeds = seed::split_all(texts);
     if seeds.len() > MAX_SEEDS {
-        core.counters.drop_many(DropReason::TooManySeeds, seeds.len() - MAX_SEEDS);
+        core.counters.count_drops(DropReason::TooManySeeds, seeds.len() - MAX_SEEDS);
         log!(
             core, LogLine::TooManySeeds.of(source.log_subject()), warn,
             source = %source.name, seeds = seeds.len(), max = MAX_SEEDS,
@@ -335,7 +335,7 @@ fn report_source_error(
     requester: JoinRequester,
     error: ThreadError,
 ) {
-    up(&node.core.counters.discoveries_failed);
+    increment(&node.core.counters.discoveries_failed);
     let join_error = JoinError::Source(error.to_string());
     let result = SearchResult::of_failed_source(source.name.to_string(), join_error);
     node.attempts.record(&node.shared, requester, result);

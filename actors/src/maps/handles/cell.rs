@@ -12,12 +12,14 @@ use crate::public_types::ShareError;
 /// [`Cluster::shared_cell_with`](crate::Cluster::shared_cell_with).
 ///
 /// A cell behaves like a [`SharedMap`] with one key.
-pub struct SharedCell<T>(pub(crate) SharedMap<(), T>);
+pub struct SharedCell<T> {
+    pub(crate) map: SharedMap<(), T>,
+}
 
 impl<T: Shareable> SharedCell<T> {
     /// Returns the current value, or `None` if the cell is empty.
     pub fn get(&self) -> Option<T> {
-        self.0.get(&())
+        self.map.get(&())
     }
 
     /// Sets the value, and restarts its TTL.
@@ -25,7 +27,7 @@ impl<T: Shareable> SharedCell<T> {
     /// # Errors
     /// The same errors as [`SharedMap::insert`].
     pub fn set(&self, value: T) -> Result<(), ShareError> {
-        self.0.insert((), value)
+        self.map.insert((), value)
     }
 
     /// Gives the cell a default value, which loses against every [`set`](Self::set) and [`clear`](Self::clear). See
@@ -34,7 +36,7 @@ impl<T: Shareable> SharedCell<T> {
     /// # Errors
     /// The same errors as [`SharedMap::insert_default`].
     pub fn set_default(&self, value: T) -> Result<(), ShareError> {
-        self.0.insert_default((), value)
+        self.map.insert_default((), value)
     }
 
     /// Removes the value.
@@ -42,13 +44,13 @@ impl<T: Shareable> SharedCell<T> {
     /// # Errors
     /// The same errors as [`SharedMap::remove`].
     pub fn clear(&self) -> Result<(), ShareError> {
-        self.0.remove(&())
+        self.map.remove(&())
     }
 }
 
 impl<T> SharedCell<T> {
     fn replica(&self) -> &Arc<Replica> {
-        self.0.replica()
+        self.map.replica()
     }
 }
 
@@ -56,6 +58,6 @@ replication_methods!(SharedCell<T>);
 
 impl<T> Clone for SharedCell<T> {
     fn clone(&self) -> Self {
-        Self(self.0.clone())
+        Self { map: self.map.clone() }
     }
 }

@@ -59,7 +59,7 @@ pub(super) fn decode<T: DeserializeOwned>(replica: &Replica, bytes: &[u8]) -> Op
     }
 
     let core = &replica.node().core;
-    core.counters.drop(DropReason::Undecodable);
+    core.counters.count_drop(DropReason::Undecodable);
     log!(
         core,
         LogLine::Undecodable,

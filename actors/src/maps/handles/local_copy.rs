@@ -33,7 +33,7 @@ impl LocalCopy {
 
     /// Returns the copy behind a set.
     pub fn of_set<T>(set: &SharedSet<T>) -> Self {
-        Self::of_map(&set.0)
+        Self::of_map(&set.map)
     }
 
     /// Returns the name of the map.

@@ -15,12 +15,14 @@ use crate::public_types::ShareError;
 ///
 /// A set behaves like a [`SharedMap`] without values. If an insertion and a removal conflict, the later
 /// operation wins.
-pub struct SharedSet<T>(pub(crate) SharedMap<T, ()>);
+pub struct SharedSet<T> {
+    pub(crate) map: SharedMap<T, ()>,
+}
 
 impl<T: Shareable> SharedSet<T> {
     /// Returns whether the set contains the element.
     pub fn contains<Q: ToOwned<Owned = T> + Serialize + ?Sized>(&self, element: &Q) -> bool {
-        self.0.contains_key(element)
+        self.map.contains_key(element)
     }
 
     /// Adds an element, and restarts its TTL.
@@ -28,7 +30,7 @@ impl<T: Shareable> SharedSet<T> {
     /// # Errors
     /// The same errors as [`SharedMap::insert`].
     pub fn insert(&self, element: T) -> Result<(), ShareError> {
-        self.0.insert(element, ())
+        self.map.insert(element, ())
     }
 
     /// Removes an element.
@@ -36,7 +38,7 @@ impl<T: Shareable> SharedSet<T> {
     /// # Errors
     /// The same errors as [`SharedMap::remove`].
     pub fn remove<Q: ToOwned<Owned = T> + Serialize + ?Sized>(&self, element: &Q) -> Result<(), ShareError> {
-        self.0.remove(element)
+        self.map.remove(element)
     }
 
     /// Removes all elements, as [`SharedMap::clear`] does.
@@ -44,33 +46,33 @@ impl<T: Shareable> SharedSet<T> {
     /// # Errors
     /// The same errors as [`SharedMap::remove`].
     pub fn clear(&self) -> Result<(), ShareError> {
-        self.0.clear()
+        self.map.clear()
     }
 
     /// Returns all elements. Their order is unspecified, but the same on all nodes.
     pub fn to_vec(&self) -> Vec<T> {
-        self.0.to_vec().into_iter().map(|(element, ())| element).collect()
+        self.map.to_vec().into_iter().map(|(element, ())| element).collect()
     }
 
     /// Returns the number of elements.
     pub fn len(&self) -> usize {
-        self.0.len()
+        self.map.len()
     }
 
     /// Returns whether there are no elements.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.map.is_empty()
     }
 
     /// Subscribes to future changes of the local copy. Each event contains the changed element.
     pub fn events(&self) -> MapEvents<T> {
-        self.0.events()
+        self.map.events()
     }
 }
 
 impl<T> SharedSet<T> {
     fn replica(&self) -> &Arc<Replica> {
-        self.0.replica()
+        self.map.replica()
     }
 }
 
@@ -78,6 +80,6 @@ replication_methods!(SharedSet<T>);
 
 impl<T> Clone for SharedSet<T> {
     fn clone(&self) -> Self {
-        Self(self.0.clone())
+        Self { map: self.map.clone() }
     }
 }

@@ -108,7 +108,7 @@ impl<K: Shareable> MapEvents<K> {
     fn count_missed_events(&self, missed: u64) {
         if self.counts_lag {
             let counters = &self.replica.node().core.counters;
-            counters.drop_many(DropReason::SubscriberLagged, missed as usize);
+            counters.count_drops(DropReason::SubscriberLagged, missed as usize);
         }
     }
 }

@@ -128,7 +128,7 @@ impl Broadcasts {
             if let Ok(outcome) = result {
                 self.last_round.push(SentBroadcast { outcome, maps });
             } else {
-                node.core.counters.drop(DropReason::Undelivered);
+                node.core.counters.count_drop(DropReason::Undelivered);
                 send_directly(&maps);
             }
         }

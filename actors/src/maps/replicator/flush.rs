@@ -245,7 +245,7 @@ impl Replication {
     }
 
     fn report_lost_map(&self, entries: usize) {
-        self.node.core.counters.drop(DropReason::LostMap);
+        self.node.core.counters.count_drop(DropReason::LostMap);
         // A node that stops alone logs all of its losses in one line.
         if self.node.core.waits.stops_alone.load(Relaxed) {
             return;

@@ -103,9 +103,9 @@ impl Replication {
     pub(super) fn report_refusals(&self, from: &NodeId, merged: Merged) {
         let Some(reason) = merged.refusal() else { return };
         let counters = &self.node.core.counters;
-        counters.drop_many(DropReason::Unshared, merged.without_room + merged.oversized);
-        counters.drop_many(DropReason::DeferredWrite, merged.deferred);
-        counters.drop_many(DropReason::ExpiredWrite, merged.expired);
+        counters.count_drops(DropReason::Unshared, merged.without_room + merged.oversized);
+        counters.count_drops(DropReason::DeferredWrite, merged.deferred);
+        counters.count_drops(DropReason::ExpiredWrite, merged.expired);
 
         let refused = merged.without_room + merged.oversized + merged.deferred + merged.expired;
         let name = &*self.replica.name;

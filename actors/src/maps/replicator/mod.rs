@@ -109,14 +109,14 @@ impl Replicator {
 
     fn on_message(&self, message: ToReplicator) {
         match message {
-            ToReplicator::Advance { map } => self.run_turn(map),
-            ToReplicator::Flush { map, within, reply } => self.flush(map, within, reply),
-            ToReplicator::Refresh { map, within, reply } => self.refresh(map, within, reply),
-            ToReplicator::LookUp { map, keys, reply } => {
-                self.spawn_request("lookup", map, reply, async |map| map.look_up(keys).await);
+            ToReplicator::RunTurn { map_id } => self.run_turn(map_id),
+            ToReplicator::Flush { map_id, timeout, reply } => self.flush(map_id, timeout, reply),
+            ToReplicator::Refresh { map_id, timeout, reply } => self.refresh(map_id, timeout, reply),
+            ToReplicator::LookUp { map_id, keys, reply } => {
+                self.spawn_request("lookup", map_id, reply, async |map| map.look_up(keys).await);
             }
-            ToReplicator::Close { map, within, reply } => self.close(map, within, reply),
-            ToReplicator::HandOver { within, reply } => self.hand_over(within, reply),
+            ToReplicator::Close { map_id, timeout, reply } => self.close(map_id, timeout, reply),
+            ToReplicator::HandOver { timeout, reply } => self.hand_over(timeout, reply),
         }
     }
 

@@ -130,8 +130,11 @@ impl Replication {
 
     /// Fetches from member `from` every write that this node's copy lacks, and merges those writes.
     pub(super) async fn pull(&self, from: &NodeId) -> Result<(), PullError> {
-        let is_legacy =
-            self.node.core.present(from).is_some_and(|member| !self.node.shared.both_have_version_4(&member));
+        let is_legacy = self
+            .node
+            .core
+            .live_member(from)
+            .is_some_and(|member| !self.node.shared.both_have_version_4(&member));
         // The result changes when the peer becomes a known holder, and when it reports a new copy.
         let known_copy = || self.holder(from).map(|holder| holder.copy_id());
         let known_copy_before = known_copy();
@@ -474,7 +477,7 @@ impl Replication {
         let subject = self.subject_with(from);
         match error {
             PullError::OtherTypes { why, .. } => {
-                self.node.core.counters.drop(DropReason::Undecodable);
+                self.node.core.counters.count_drop(DropReason::Undecodable);
                 let line = LogLine::TypesDiffer.of(subject);
                 let why = logs::text(why);
                 log!(

@@ -26,7 +26,7 @@ impl Replication {
 
         let mut report = FlushReport::empty(self.replica.sync_state());
         for (id, result) in results {
-            if self.node.core.present(&id).is_none() {
+            if self.node.core.live_member(&id).is_none() {
                 continue;
             }
             match result {
@@ -72,6 +72,6 @@ impl Replication {
         let search = self.search.borrow();
         let unasked = search.unasked.keys().filter(|id| !holders.all.contains_key(id));
         let candidates = holders.all.keys().chain(unasked);
-        candidates.filter(|id| self.node.core.present(id).is_some()).cloned().collect()
+        candidates.filter(|id| self.node.core.live_member(id).is_some()).cloned().collect()
     }
 }

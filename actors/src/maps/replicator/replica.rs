@@ -99,7 +99,7 @@ pub(crate) struct Replica {
     sync_state: AtomicU8,
     /// Notifies watchers of each change that readers can see.
     changed: Latest<()>,
-    /// Whether Replicator's inbox already contains an `Advance` message, which asks Replicator to process
+    /// Whether Replicator's inbox already contains a `RunTurn` message, which asks Replicator to process
     /// this map.
     is_scheduled: AtomicBool,
 }
@@ -113,7 +113,7 @@ impl Replica {
             None => LwwMap::default(),
         };
 
-        let map_id = common.node.core.number();
+        let map_id = common.node.core.next_id();
         let created = common.now();
         let writer_id = writer_id(&common.node.core.view().local().id, map_id, created);
 
@@ -377,7 +377,7 @@ impl Replica {
         if !was_scheduled {
             let inbox = &self.node().shared.mailboxes.replicator;
             // This fails only if the node has stopped.
-            let _ = inbox.push_unbounded(ToReplicator::Advance { map: self.map_id });
+            let _ = inbox.push_unbounded(ToReplicator::RunTurn { map_id: self.map_id });
         }
     }
 

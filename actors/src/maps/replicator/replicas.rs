@@ -162,7 +162,7 @@ impl Replicas {
 
     /// Disables local writes, and hands off all maps to other members. Returns a guard and a list of map
     /// names. The guard keeps writes disabled. The list names the maps whose entries will be lost.
-    pub(crate) async fn hand_over(&self, within: Duration) -> (WritesRefused<'_>, Vec<String>) {
+    pub(crate) async fn hand_over(&self, timeout: Duration) -> (WritesRefused<'_>, Vec<String>) {
         self.common.leaves_in_progress.fetch_add(1, SeqCst);
         let guard = WritesRefused { common: &self.common };
 
@@ -171,7 +171,7 @@ impl Replicas {
             return (guard, Vec::new());
         }
 
-        let response = request(&self.common.node, |reply| ToReplicator::HandOver { within, reply }).await;
+        let response = request(&self.common.node, |reply| ToReplicator::HandOver { timeout, reply }).await;
         let lost_names = match response {
             Some(lost_names) => lost_names,
             None => replicas.iter().map(|replica| replica.name.to_string()).collect(),
@@ -181,26 +181,26 @@ impl Replicas {
 }
 
 impl Replica {
-    pub(crate) async fn flush(&self, within: Duration) -> FlushReport {
+    pub(crate) async fn flush(&self, timeout: Duration) -> FlushReport {
         let report =
-            request(self.node(), |reply| ToReplicator::Flush { map: self.map_id, within, reply }).await;
+            request(self.node(), |reply| ToReplicator::Flush { map_id: self.map_id, timeout, reply }).await;
         report.unwrap_or(FlushReport::empty(SyncState::Unsynced))
     }
 
-    pub(crate) async fn refresh(&self, within: Duration) -> FlushReport {
+    pub(crate) async fn refresh(&self, timeout: Duration) -> FlushReport {
         let report =
-            request(self.node(), |reply| ToReplicator::Refresh { map: self.map_id, within, reply }).await;
+            request(self.node(), |reply| ToReplicator::Refresh { map_id: self.map_id, timeout, reply }).await;
         report.unwrap_or(FlushReport::empty(SyncState::Unsynced))
     }
 
     pub(crate) async fn look_up(&self, keys: Vec<Vec<u8>>) -> Option<Vec<Write>> {
-        let message = |reply| ToReplicator::LookUp { map: self.map_id, keys: keys.clone(), reply };
+        let message = |reply| ToReplicator::LookUp { map_id: self.map_id, keys: keys.clone(), reply };
         request(self.node(), message).await.flatten()
     }
 
-    pub(crate) async fn close(&self, within: Duration) -> FlushReport {
+    pub(crate) async fn close(&self, timeout: Duration) -> FlushReport {
         let report =
-            request(self.node(), |reply| ToReplicator::Close { map: self.map_id, within, reply }).await;
+            request(self.node(), |reply| ToReplicator::Close { map_id: self.map_id, timeout, reply }).await;
         report.unwrap_or(FlushReport::empty(SyncState::Unsynced))
     }
 }

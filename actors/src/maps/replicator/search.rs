@@ -392,7 +392,7 @@ impl Replication {
 
         push_pull_now(&self.node.shared).await;
         // A holder that is still not a member has left.
-        let members = expected.iter().filter(|id| self.node.core.present(id).is_some());
+        let members = expected.iter().filter(|id| self.node.core.live_member(id).is_some());
         join_all(members.map(|id| self.greet(id))).await;
     }
 
@@ -405,7 +405,7 @@ impl Replication {
         sleep(self.node.core.config.probe_timeout / 2).await;
         let is_unanswered =
             self.holder(id).is_some_and(|holder| !holder.is_legacy && holder.copy_id().is_none());
-        if is_unanswered && let Some(member) = self.node.core.present(id) {
+        if is_unanswered && let Some(member) = self.node.core.live_member(id) {
             push_pull_with(&self.node.shared, &member).await;
         }
         pending().await
@@ -414,7 +414,7 @@ impl Replication {
     /// Adds the result of greeting peer `id` to the `findings`.
     fn record_finding(&self, id: &NodeId, result: Result<(), PullError>, findings: &mut Findings) {
         let is_unsynced_holder = || self.holder(id).is_some_and(|holder| !holder.is_required());
-        let is_gone = || self.node.core.present(id).is_none();
+        let is_gone = || self.node.core.live_member(id).is_none();
 
         match result {
             Ok(()) => findings.fetched_holders += 1,
@@ -450,7 +450,7 @@ impl Replication {
     }
 
     fn should_ask_again(&self, id: &NodeId, result: &Result<(), PullError>) -> bool {
-        let Some(member) = self.node.core.present(id) else { return false };
+        let Some(member) = self.node.core.live_member(id) else { return false };
         match result {
             Err(PullError::Ask(_)) => true,
             // A member that runs version 0.1.2 may still open the map without notice.

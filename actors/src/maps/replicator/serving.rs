@@ -209,7 +209,7 @@ impl Handler<Merge> for Replicator {
 
     fn handle(&mut self, merge: Merge, _: &mut Context<Self>) {
         let Ok(checksums) = native::decode_payload::<Checksums>(&merge.state) else {
-            self.node.core.counters.drop(DropReason::Undecodable);
+            self.node.core.counters.count_drop(DropReason::Undecodable);
             return;
         };
 
@@ -321,7 +321,7 @@ impl Replication {
                 Ok(())
             }
             Some(false) => {
-                self.node.core.counters.drop(DropReason::Undecodable);
+                self.node.core.counters.count_drop(DropReason::Undecodable);
                 Err(MissingReason::OtherTypes)
             }
             // The pull compares the types and fetches the writes.

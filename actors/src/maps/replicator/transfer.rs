@@ -182,7 +182,7 @@ impl Replication {
         drop_in_background(peer_keys, len);
 
         if dropped > 0 {
-            self.node.core.counters.drop_many(DropReason::ExpiredWrite, dropped);
+            self.node.core.counters.count_drops(DropReason::ExpiredWrite, dropped);
             let name = &*self.replica.name;
             let peer = logs::node(from);
             let line = LogLine::MapOutdated.of(self.subject());

@@ -226,7 +226,7 @@ impl Replica {
             Ok(Applied::Outdated | Applied::Expired) => Err(ShareError::Clock),
             Ok(_) => Ok(()),
             Err(NoRoom(_)) => {
-                self.node().core.counters.drop(DropReason::Unshared);
+                self.node().core.counters.count_drop(DropReason::Unshared);
                 let tombstones = match self.options.budget {
                     Budget::Own(_) => contents.map.tombstones(),
                     Budget::Pooled => self.common.pooled_tombstones.load(Relaxed),

@@ -98,8 +98,8 @@ impl BroadcastQueue {
             held.invalidate(name);
         }
 
-        // A leave waits while any request has the node's token `own`, but must not wait for a held broadcast.
-        request.own = Arc::default();
+        // A leave waits while any request has the node's `unsent_token`, but must not wait for a held broadcast.
+        request.unsent_token = Arc::default();
         // A large broadcast does not wait for a gossip round.
         if !request.gossiped {
             report(&mut request, Ok(()));
@@ -121,9 +121,9 @@ impl BroadcastQueue {
         for mut request in held.requests {
             // The node may be a new instance by now, and receivers discard old numbers as duplicates.
             request.message.origin = self.node.core.view.borrow().local().id.clone();
-            request.message.id = self.node.core.number();
+            request.message.id = self.node.core.next_id();
             request.gossiped = is_gossiped(&self.node.shared, &request.message);
-            request.own = self.node.messaging.broadcasts.clone();
+            request.unsent_token = self.node.messaging.broadcasts.clone();
             self.broadcast(request);
         }
     }
@@ -139,12 +139,12 @@ fn size(request: &BroadcastRequest) -> usize {
 
 /// Reports an outcome to the caller, unless the caller already has one.
 fn report(request: &mut BroadcastRequest, outcome: Result<(), NotSent>) {
-    if request.spread.is_closed() {
+    if request.reply.is_closed() {
         return;
     }
 
     // Sending consumes the reply channel, so the request keeps a closed channel in its place.
     let (closed_channel, _) = oneshot::channel();
-    let reply = mem::replace(&mut request.spread, closed_channel);
+    let reply = mem::replace(&mut request.reply, closed_channel);
     let _ = reply.send(outcome);
 }

@@ -9,7 +9,7 @@ use memberlist_protocol::wire::message::UserBroadcast;
 
 use super::BroadcastQueue;
 use crate::context::delivery::{BroadcastFanout, DeliveryReport, QueuedBroadcast};
-use crate::messaging::broadcasts::addressed;
+use crate::messaging::broadcasts::encode_for_link;
 use crate::messaging::send_queues::{MessageKind, OutboundMessage, losses};
 use crate::metrics::DropReason;
 use crate::public_types::{Cause, NotSent};
@@ -66,7 +66,7 @@ impl BroadcastQueue {
         let len = message.bytes.len();
         let in_flight = self.large_in_flight();
         if !has_room(&in_flight, len, node.core.config.peer_queue_bytes) {
-            node.core.counters.drop(DropReason::NoRoom);
+            node.core.counters.count_drop(DropReason::NoRoom);
             let _ = reply.send(Err(NotSent::Never(Cause::Busy)));
             return;
         }
@@ -79,7 +79,7 @@ impl BroadcastQueue {
         }
 
         let fanout = BroadcastFanout::new(len, reply);
-        let bytes = addressed(&message);
+        let bytes = encode_for_link(&message);
         for peer in peers {
             let report = DeliveryReport::Part(fanout.part());
             let copy = OutboundMessage::new(MessageKind::Broadcast, bytes.clone().into(), report);

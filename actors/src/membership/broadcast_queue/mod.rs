@@ -162,7 +162,7 @@ impl BroadcastQueue {
         let result = self.node.local.gossip.borrow_mut().news(id, update, now());
         match result {
             Ok(pruned) => self.count_pruned(pruned),
-            Err(TooLarge { .. }) => self.node.local.no_room(),
+            Err(TooLarge { .. }) => self.node.local.report_too_large(),
         }
         self.state.borrow_mut().needs_early_round = self.node.core.config.gossip_at_once;
     }
@@ -172,7 +172,7 @@ impl BroadcastQueue {
     fn broadcast(&self, request: BroadcastRequest) {
         let node = &self.node;
         let BroadcastRequest {
-            name, replaces, message, gossiped: fits_into_packet, spread: reply, own, ..
+            name, replaces, message, gossiped: fits_into_packet, reply, unsent_token, ..
         } = request;
 
         let replaced_ids = self.state.borrow_mut().stream_fallback.invalidate(name.as_deref(), &replaces);
@@ -186,7 +186,7 @@ impl BroadcastQueue {
         }
 
         self.invalidate_large(name.as_deref(), &replaces);
-        let queued = QueuedBroadcast { at: now(), spread: reply, _own: own };
+        let queued = QueuedBroadcast { at: now(), reply, _unsent_token: unsent_token };
         let is_relayed = self.can_relay(&message) && self.take_relay_token();
         if is_relayed {
             node.local.gossip.borrow_mut().invalidate(name.as_deref(), &replaces, QueuedBroadcast::ended);
@@ -214,7 +214,7 @@ impl BroadcastQueue {
         self.count_pruned(pruned);
         match result {
             Ok(()) => self.keep_for_streams(name, message),
-            Err(TooLarge { .. }) => self.node.local.no_room(),
+            Err(TooLarge { .. }) => self.node.local.report_too_large(),
         }
     }
 
@@ -234,7 +234,7 @@ impl BroadcastQueue {
         self.count_pruned(pruned);
         match result {
             Ok(()) => self.keep_for_streams(None, message),
-            Err(TooLarge { .. }) => self.node.local.no_room(),
+            Err(TooLarge { .. }) => self.node.local.report_too_large(),
         }
     }
 
@@ -271,7 +271,7 @@ impl BroadcastQueue {
     fn count_pruned(&self, pruned: usize) {
         let node = &self.node;
         if pruned > 0 {
-            node.core.counters.drop_many(DropReason::Pruned, pruned);
+            node.core.counters.count_drops(DropReason::Pruned, pruned);
             log!(
                 node.core,
                 LogLine::Pruned,

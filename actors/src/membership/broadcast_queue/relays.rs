@@ -19,7 +19,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use super::{BODY_OVERHEAD, BroadcastQueue};
 use crate::context::actor_messages::RelayHeader;
 use crate::context::delivery::QueuedBroadcast;
-use crate::metrics::up;
+use crate::metrics::increment;
 use crate::runtime::now;
 
 /// The sequence number of a relay message that answers this node's own request for a missing broadcast.
@@ -44,7 +44,7 @@ impl BroadcastQueue {
     pub(super) fn take_relay_token(&self) -> bool {
         let has_token = self.node.relays.borrow_mut().has_room(now());
         if !has_token {
-            up(&self.node.core.counters.broadcasts_held_back);
+            increment(&self.node.core.counters.broadcasts_held_back);
         }
         has_token
     }
@@ -88,7 +88,7 @@ impl BroadcastQueue {
         }
         let is_first_segment = self.claim_segment(&id);
         if is_first_segment && has_recipients {
-            up(&node.core.counters.broadcasts_relayed);
+            increment(&node.core.counters.broadcasts_relayed);
             node.relays.borrow_mut().look_after(header.segment, id);
         }
     }

@@ -10,7 +10,7 @@ use memberlist_protocol::wire::relay::BroadcastId;
 
 use super::BroadcastQueue;
 use crate::context::delivery::DeliveryReport;
-use crate::messaging::broadcasts::addressed;
+use crate::messaging::broadcasts::encode_for_link;
 use crate::messaging::send_queues::{MessageKind, OutboundMessage, losses};
 use crate::public_types::SendError;
 use crate::runtime::now;
@@ -45,7 +45,7 @@ impl BroadcastQueue {
     }
 
     fn send_over_link(&self, member: &NodeId, message: &UserBroadcast) -> Result<(), SendError> {
-        let bytes = addressed(message);
+        let bytes = encode_for_link(message);
         let outbound = OutboundMessage::new(MessageKind::Broadcast, bytes.into(), DeliveryReport::Log);
         let link = self.node.messaging.link_to(member)?;
         link.send(&self.node.core, Lane::Bulk, outbound).map_err(|(error, _report)| error)

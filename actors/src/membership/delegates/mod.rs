@@ -155,7 +155,7 @@ impl Delegates {
         for (rev, change) in changes {
             let had_room = queue.push(MemberEvent::new(*rev, change), EVENT_BYTES);
             if !had_room {
-                self.node.core.counters.drop(DropReason::SubscriberLagged);
+                self.node.core.counters.count_drop(DropReason::SubscriberLagged);
                 log!(
                     self.node.core,
                     LogLine::Lagged,
@@ -215,7 +215,7 @@ impl Delegates {
         let is_own = self.state.borrow().is_own_instance(&message.origin);
         let is_new = !is_own && self.node.seen_broadcasts.is_new(&self.node.core, message);
         if !is_new {
-            self.node.core.counters.drop(DropReason::SeenBroadcast);
+            self.node.core.counters.count_drop(DropReason::SeenBroadcast);
         }
         is_new
     }

@@ -27,7 +27,7 @@ where
         Err(_elapsed) => (DropReason::QuestionLate, format!("timed out after {limit:?}")),
     };
 
-    core.counters.drop(drop_reason);
+    core.counters.count_drop(drop_reason);
     log!(core, LogLine::Unanswered, warn, "{description}: {explanation}");
     None
 }

@@ -104,7 +104,7 @@ impl Delegates {
         let mut state = self.state.borrow_mut();
         unsubscribe(&mut state.subscribers, number);
         state.shared_states.retain(|registration| registration.number != number);
-        self.node.shares.store(state.shared_states.len(), Relaxed);
+        self.node.shared_state_count.store(state.shared_states.len(), Relaxed);
         drop(state);
 
         self.node.local_messaging.handlers.remove(number, backlog);

@@ -47,7 +47,7 @@ impl Delegates {
 
         let mut state = self.state.borrow_mut();
         state.shared_states.push(registration);
-        self.node.shares.store(state.shared_states.len(), Relaxed);
+        self.node.shared_state_count.store(state.shared_states.len(), Relaxed);
         state.needs_catch_up = state.view.alive_count() > 1;
         drop(state);
 
@@ -122,14 +122,14 @@ impl Delegates {
         let ReceivedStates { states, schemas } = match decode_states(encoded) {
             Ok(received) => received,
             Err(error) => {
-                self.node.core.counters.drop(error);
+                self.node.core.counters.count_drop(error);
                 return;
             }
         };
 
         for (key, bytes) in states {
             let Some(registration) = registrations.iter().find(|registration| registration.key == key) else {
-                self.node.core.counters.drop(DropReason::Unshared);
+                self.node.core.counters.count_drop(DropReason::Unshared);
                 continue;
             };
 
@@ -148,10 +148,10 @@ impl Delegates {
     /// Returns whether a peer's state with the given `schema` is compatible with the locally registered type.
     /// A mismatch is counted and logged.
     fn check_schema(&self, registration: &SharedStateRegistration, from: &NodeId, schema: &[u8]) -> bool {
-        let Some(local_type) = &registration.of else { return true };
+        let Some(local_type) = &registration.state_type else { return true };
         let Err(mismatch) = local_type.check_written_as(schema) else { return true };
 
-        self.node.core.counters.drop(DropReason::Undecodable);
+        self.node.core.counters.count_drop(DropReason::Undecodable);
         let subject = Subject::Messages(registration.key, from.shared_name().clone());
         log!(
             self.node.core,
@@ -177,7 +177,7 @@ impl Delegates {
         let merge = Merge { from: from.clone(), joining: is_join, state };
         let had_room = registration.merges.push(merge, len);
         if !had_room {
-            self.node.core.counters.drop(DropReason::HandlerBusy);
+            self.node.core.counters.count_drop(DropReason::HandlerBusy);
         }
     }
 }
@@ -220,7 +220,7 @@ fn encode_states(
             continue;
         }
 
-        node.core.counters.drop(DropReason::Unshared);
+        node.core.counters.count_drop(DropReason::Unshared);
         log!(node.core, LogLine::Unshared, warn, key, len, max, "shared state not sent: size limit exceeded");
         if !was_left_out {
             node.core.node_events.publish(&NodeEvent::NotShared { key, len, max });
@@ -242,7 +242,7 @@ fn replace_left_out(registrations: &mut [SharedStateRegistration], key: &str, is
 fn append_schemas(shared: &NodeShared, states: Bytes, registrations: &[SharedStateRegistration]) -> Bytes {
     let mut schemas = Vec::new();
     for registration in registrations {
-        if let Some(state_type) = &registration.of {
+        if let Some(state_type) = &registration.state_type {
             let schema = Bytes::copy_from_slice(state_type.description());
             schemas.push((registration.key, schema));
         }

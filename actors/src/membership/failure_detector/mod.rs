@@ -127,7 +127,7 @@ impl FailureDetector {
             ToDetector::StreamPinged { seq, outcome, route } => {
                 self.on_stream_ping_end(seq, outcome, route, now);
             }
-            ToDetector::Ping { target, then: follow_up } => {
+            ToDetector::Ping { target, after_ping: follow_up } => {
                 let (id, addr) = *target;
                 self.on_ping_request(id, addr, *follow_up);
             }
@@ -169,7 +169,7 @@ impl FailureDetector {
                     self.carry_out(action);
                 }
             }
-            Err(reason) => self.node.core.counters.drop(reason),
+            Err(reason) => self.node.core.counters.count_drop(reason),
         }
     }
 
@@ -210,13 +210,13 @@ impl FailureDetector {
         match result {
             Ok(Some(action)) => self.carry_out(action),
             Ok(None) => {}
-            Err(reason) => self.node.core.counters.drop(reason),
+            Err(reason) => self.node.core.counters.count_drop(reason),
         }
     }
 
     fn count_if_dropped(&self, result: Result<(), ProbeDropReason>) {
         if let Err(reason) = result {
-            self.node.core.counters.drop(reason);
+            self.node.core.counters.count_drop(reason);
         }
     }
 
@@ -275,7 +275,7 @@ impl FailureDetector {
 
     /// Returns the member `id` if it is alive or suspect, and its packets travel over a packet stream.
     fn member_on_stream(&self, id: &NodeId) -> Option<Arc<Member>> {
-        self.node.core.present(id).filter(|member| self.node.local.uses_stream(member.addr))
+        self.node.core.live_member(id).filter(|member| self.node.local.uses_stream(member.addr))
     }
 
     /// Publishes the round-trip time and ack payload of a successful probe to the ping subscribers, if there
@@ -291,7 +291,7 @@ impl FailureDetector {
         let len = payload.len();
         let had_room = core.pings.publish_sized(&Pinged { member, rtt, payload }, len);
         if !had_room {
-            core.counters.drop(DropReason::PingUnheard);
+            core.counters.count_drop(DropReason::PingUnheard);
         }
     }
 
@@ -334,7 +334,7 @@ impl FailureDetector {
             }
             AfterPing::Send(datagram) => match result {
                 Ok(response) => self.send_to_instance(datagram, response.run),
-                Err(_) => self.node.core.counters.drop(DropReason::NobodyThere),
+                Err(_) => self.node.core.counters.count_drop(DropReason::NobodyThere),
             },
             AfterPing::FallBackToStreams(member) if result.is_err() => {
                 self.on_failed_udp_check(&member);
@@ -353,7 +353,7 @@ impl FailureDetector {
         let target = Target { run, ..datagram.to };
         let result = self.node.shared.cast(&target, &datagram.bytes);
         if result.is_err() {
-            self.node.core.counters.drop(DropReason::NobodyThere);
+            self.node.core.counters.count_drop(DropReason::NobodyThere);
         }
     }
 
@@ -436,7 +436,7 @@ impl FailureDetector {
         self.last_answered_ping = Some(pinged_at);
 
         let member_count = self.node.core.view.borrow().alive_count();
-        let outage = self.node.core.answered(pinged_at, member_count);
+        let outage = self.node.core.record_answer(pinged_at, member_count);
         if let Some(outage) = outage {
             let seconds = outage.as_secs();
             log!(

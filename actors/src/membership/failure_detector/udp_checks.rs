@@ -8,7 +8,7 @@ use rand::seq::IteratorRandom;
 
 use super::FailureDetector;
 use crate::context::actor_messages::AfterPing;
-use crate::metrics::up;
+use crate::metrics::increment;
 use crate::runtime::{LogLine, Subject, log, logs};
 
 impl FailureDetector {
@@ -27,7 +27,7 @@ impl FailureDetector {
     /// node and the member succeeded only over a stream. That result alone does not prove that UDP is
     /// blocked, because a single lost datagram has the same effect.
     pub(super) fn check_udp(&self, id: &NodeId) {
-        let Some(member) = self.node.core.present(id) else { return };
+        let Some(member) = self.node.core.live_member(id) else { return };
         if !self.node.local.uses_stream(member.addr) {
             self.ping(id.clone(), member.addr, AfterPing::FallBackToStreams(id.clone()));
         }
@@ -83,7 +83,7 @@ impl FailureDetector {
     /// Reports a member that answers pings over a stream but not by datagram.
     pub(super) fn report_udp_loss(&self, id: &NodeId) {
         let core = &self.node.core;
-        up(&core.counters.udp_lost);
+        increment(&core.counters.udp_lost);
 
         let addr = core.view.borrow().get(id.name()).map(|member| member.addr);
         let Some(addr) = addr else { return };

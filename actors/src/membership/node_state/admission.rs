@@ -37,12 +37,12 @@ impl NodeState {
         let decision = match self.decide(|members, rng| members.merge(&record, now, rng)) {
             Ok(decision) => decision,
             Err(reason) => {
-                self.node.core.counters.drop(reason);
+                self.node.core.counters.count_drop(reason);
                 return;
             }
         };
 
-        let has_admission_control = self.node.gated;
+        let has_admission_control = self.node.has_admission_control;
         if has_admission_control
             && let Some(new_member) = decision.introduces()
             && admitted_node != Some(&new_member.id)
@@ -71,9 +71,9 @@ impl NodeState {
                 let requester = AdmissionOrigin::State { name, number };
                 node.shared.command(ToDelegates::Admit { question: request, asker: requester });
             }
-            Admission::Asked => node.core.counters.drop(UpdateDropReason::Asked),
-            Admission::Refused => node.core.counters.drop(UpdateDropReason::Vetoed),
-            Admission::Crowded => node.core.counters.drop(UpdateDropReason::GateCrowded),
+            Admission::Asked => node.core.counters.count_drop(UpdateDropReason::Asked),
+            Admission::Refused => node.core.counters.count_drop(UpdateDropReason::Vetoed),
+            Admission::Crowded => node.core.counters.count_drop(UpdateDropReason::GateCrowded),
         }
     }
 
@@ -92,7 +92,7 @@ impl NodeState {
         match decision {
             Ok(()) => self.merge_record(record, is_quiet, Some(&id), now),
             Err(reason) => {
-                self.node.core.counters.drop(UpdateDropReason::Vetoed);
+                self.node.core.counters.count_drop(UpdateDropReason::Vetoed);
                 log!(
                     self.node.core, LogLine::Vetoed, info, member = %logs::node(&id), reason,
                     "application refused to admit a node"

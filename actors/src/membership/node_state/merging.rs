@@ -119,7 +119,7 @@ impl NodeState {
     pub(super) fn on_confirmed_join(&self, peer_state: Box<State>, is_admitted: bool) {
         match self.check_state(&peer_state, None) {
             Ok(()) => self.state.borrow_mut().queue_merge(peer_state, is_admitted, None),
-            Err(_) => self.node.core.counters.drop(DropReason::JoinRefused),
+            Err(_) => self.node.core.counters.count_drop(DropReason::JoinRefused),
         }
     }
 
@@ -167,7 +167,7 @@ impl NodeState {
 
         let queued_bytes: usize = state.merge_queue.iter().map(|merge| merge.peer_state.len()).sum();
         if queued_bytes + peer_state.len() > MAX_QUEUED_STATES * config.max_state_size {
-            self.node.core.counters.drop(UpdateDropReason::Merging);
+            self.node.core.counters.count_drop(UpdateDropReason::Merging);
             return Err(Refusal::Vetoed("too many states are waiting to be merged".into()));
         }
         Ok(())
@@ -245,7 +245,7 @@ impl NodeState {
     /// record must go through the regular membership rules instead. When a node joins a large cluster, nearly
     /// all records take this path.
     fn try_fast_merge(&self, record: &Remembered, now: Instant) -> bool {
-        let has_admission_control = self.node.gated;
+        let has_admission_control = self.node.has_admission_control;
         if record.state != MemberState::Alive || has_admission_control {
             return false;
         }

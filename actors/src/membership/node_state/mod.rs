@@ -33,7 +33,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use crate::context::actor_messages::{FailedProbe, ToDelegates, ToDetector, ToQueue, ToState};
 use crate::membership::context::MembershipNode;
 use crate::metrics::actor_names::STATE;
-use crate::metrics::up;
+use crate::metrics::increment;
 use crate::public_types::NodeEvent;
 use crate::runtime::{LogLine, Timer, Wakeup, Wakeups, log, logs, now};
 use crate::supervisor::Child;
@@ -141,8 +141,8 @@ impl NodeState {
             ToState::OwnState { join, reply } => {
                 let _ = reply.send(self.encode_own_state(join));
             }
-            ToState::Merge { peer, admitted, why, millis, reply } => {
-                let push_pull = OutboundPushPull { reason: why, elapsed_millis: millis, reply };
+            ToState::Merge { peer, admitted, purpose, millis, reply } => {
+                let push_pull = OutboundPushPull { reason: purpose, elapsed_millis: millis, reply };
                 self.on_push_pull_response(peer, admitted, push_pull);
             }
             ToState::PushPull { peer, admitted, reply } => {
@@ -234,7 +234,7 @@ impl NodeState {
                 is_refutation
             }
             Err(reason) => {
-                self.node.core.counters.drop(reason);
+                self.node.core.counters.count_drop(reason);
                 false
             }
         }
@@ -270,7 +270,7 @@ impl NodeState {
         let has_peer_update = actions.iter().any(|action| gossips_alive_peer(action, &local_name));
         let returned_members = count_returned_members(&actions, has_peer_update);
         if has_peer_update || actions.iter().any(|action| self.counts_as_alive_message(action)) {
-            up(&self.node.core.counters.msg_alive);
+            increment(&self.node.core.counters.msg_alive);
         }
 
         for action in actions {
@@ -303,14 +303,14 @@ impl NodeState {
                 node.local.send_messages(to, run, &[message], Piggyback::No, None);
             }
             MembershipAction::LowerHealth => {
-                up(&node.core.counters.refutations);
+                increment(&node.core.counters.refutations);
                 node.shared.command(ToDetector::LowerHealth);
             }
             MembershipAction::RecordConfirmation(id, accusation) => {
                 node.shared.history().note(&id, &accusation, AccusationOutcome::Open);
             }
             MembershipAction::ProbeOnProbation(name) => {
-                up(&node.core.counters.probations);
+                increment(&node.core.counters.probations);
                 let member = logs::name(&name);
                 log!(
                     node.core, LogLine::Change, info, %member,
@@ -321,7 +321,7 @@ impl NodeState {
             MembershipAction::ProbeHolder(id) => {
                 node.shared.push_update(ToDetector::ProbeHolder(Box::new(id)));
             }
-            MembershipAction::CountDegradedSuspicion => up(&node.core.counters.degraded_timeouts),
+            MembershipAction::CountDegradedSuspicion => increment(&node.core.counters.degraded_timeouts),
             MembershipAction::ProbeClaimant(alive) => {
                 let claimant = Arc::new(alive.into_member(now));
                 node.shared.push_update(ToDetector::ProbeClaimant(claimant));
@@ -370,7 +370,7 @@ impl NodeState {
             // An update about this node itself must not be lost, so it is a command, which gossip cannot displace.
             Some(update) if subject == local_name => self.node.shared.command(update),
             Some(update) => self.node.shared.push_update(update),
-            None => self.node.local.no_room(),
+            None => self.node.local.report_too_large(),
         }
     }
 
@@ -410,7 +410,7 @@ impl NodeState {
         }
 
         let expired_admissions = self.state.borrow_mut().admission.on_time(now);
-        self.node.core.counters.drop_many(UpdateDropReason::Vetoed, expired_admissions);
+        self.node.core.counters.count_drops(UpdateDropReason::Vetoed, expired_admissions);
 
         self.push_pull_if_due(now);
         self.catch_up_if_due(now);

@@ -119,7 +119,7 @@ impl NodeState {
             return result;
         }
 
-        let known_only_to_peers = lock(&self.node.joining.unmet);
+        let known_only_to_peers = lock(&self.node.joining.unknown_dead_members);
         if let Some(member) = known_only_to_peers.iter().find(|member| member.name() == name) {
             Ok(members.force_leave_unmet(member))
         } else if self.is_remembered(name) {

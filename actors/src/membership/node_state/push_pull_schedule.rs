@@ -16,7 +16,7 @@ use rand::RngExt;
 use rand::rngs::Xoshiro256PlusPlus;
 
 use crate::context::actor_messages::{PushPull, ToTransport};
-use crate::metrics::up;
+use crate::metrics::increment;
 
 use super::{MembershipState, NodeState};
 
@@ -135,7 +135,7 @@ impl NodeState {
     }
 
     fn start_push_pull(&self, partner: &Member, reason: PushPull) {
-        self.node.shared.command(ToTransport::PushPull { addr: partner.addr, why: reason });
+        self.node.shared.command(ToTransport::PushPull { addr: partner.addr, purpose: reason });
     }
 
     /// Runs a catch-up push/pull with a random member every few seconds while gossip has a backlog. A backlog
@@ -274,7 +274,7 @@ impl NodeState {
             return;
         }
 
-        up(&self.node.core.counters.settlings);
+        increment(&self.node.core.counters.settlings);
         let reason = PushPull::AntiEntropy.or_differences(&members.view(), partner, config.wire);
         self.start_push_pull(partner, reason);
     }

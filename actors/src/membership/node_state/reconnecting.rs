@@ -16,14 +16,14 @@ use super::NodeState;
 use crate::context::actor_messages::{AfterPing, JoinFailure, PushPull, ToDetector, ToTransport};
 use crate::joining::lookup;
 use crate::membership::context::MembershipNode;
-use crate::metrics::up;
+use crate::metrics::increment;
 use crate::runtime::{LogLine, log, logs};
 
 impl NodeState {
     /// Starts a reconnect attempt if one is due.
     pub(super) fn reconnect_if_due(&self, now: Instant) {
         let Some(attempt) = self.next_reconnect_attempt(now) else { return };
-        up(&self.node.core.counters.heal_attempts);
+        increment(&self.node.core.counters.heal_attempts);
 
         let token = self.state.borrow().reconnect_token.clone();
         let node = self.node.clone();
@@ -31,7 +31,7 @@ impl NodeState {
             let _token = token;
             let has_reconnected = try_reconnect(&node, attempt).await;
             if has_reconnected {
-                up(&node.core.counters.heals);
+                increment(&node.core.counters.heals);
             }
         });
     }
@@ -84,7 +84,7 @@ async fn ping(node: &MembershipNode, name: &Name, addr: SocketAddr) -> bool {
     let (reply, response) = oneshot::channel();
     node.shared.command(ToDetector::Ping {
         target: Box::new((any_instance, addr)),
-        then: Box::new(AfterPing::Report(reply)),
+        after_ping: Box::new(AfterPing::Report(reply)),
     });
     matches!(response.await, Ok(Ok(_)))
 }
@@ -112,7 +112,7 @@ async fn push_pull(
     reason: PushPull,
 ) -> bool {
     let (reply, response) = oneshot::channel();
-    node.shared.command(ToTransport::Join { addr, whom: expected_name, why: reason, reply });
+    node.shared.command(ToTransport::Join { addr, expected_name, purpose: reason, reply });
 
     // No timeout here. The push/pull has its own timeouts, and a large state may take a long time.
     let Ok(result) = response.await else { return false };

@@ -7,7 +7,7 @@ use memberlist_protocol::membership::table::Change;
 use memberlist_protocol::membership::{Accusation, Evidence, Member, MemberState, Name, NodeId};
 
 use crate::context::actor_messages::{ToDetector, ToState};
-use crate::metrics::{Counters, up};
+use crate::metrics::{Counters, increment};
 use crate::runtime::{LogLine, Subject, log, logs};
 
 use super::{MembershipState, NodeState};
@@ -75,20 +75,20 @@ impl MembershipState {
             // An unreachable host is not counted as a suspicion.
             Change::Suspected { why, .. } if why.evidence.is_silence() => return,
             Change::Suspected { member, .. } => {
-                up(&counters.msg_suspect);
+                increment(&counters.msg_suspect);
                 self.start_timing_suspicion(member, source, counters, now);
                 return;
             }
             Change::Refuted(member) => {
-                up(&counters.refuted_by_others);
+                increment(&counters.refuted_by_others);
                 (member, &counters.suspicion_refuted)
             }
             Change::Left { member, .. } => {
-                up(&counters.msg_dead);
+                increment(&counters.msg_dead);
                 (member, &counters.suspicion_left)
             }
             Change::Dead { member, .. } => {
-                up(&counters.msg_dead);
+                increment(&counters.msg_dead);
                 (member, &counters.suspicion_dead)
             }
             _ => return,
@@ -123,7 +123,7 @@ impl MembershipState {
 
         if let Some(previous) = previous {
             // The member refuted the previous suspicion, but this node missed the refutation.
-            up(&counters.refuted_by_others);
+            increment(&counters.refuted_by_others);
             counters.suspicion_refuted.observe(now.saturating_duration_since(previous.suspected_at));
         }
     }

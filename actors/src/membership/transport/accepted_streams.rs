@@ -14,7 +14,7 @@ use memberlist_protocol::wire::{WireError, hashicorp};
 
 use crate::context::actor_messages::ToDetector;
 use crate::context::streams::limits::StreamPermit;
-use crate::context::streams::{FramedStream, MAX_PING, StreamError, count};
+use crate::context::streams::{FramedStream, MAX_PING, StreamError, report_failure};
 use crate::membership::transport::TransportNode;
 use crate::membership::transport::push_pull::Joiner;
 use crate::membership::transport::{join_check, key_commands, packet_streams, push_pull};
@@ -24,7 +24,7 @@ use crate::messaging::uploads;
 use crate::network::Connection;
 use crate::public_types::Sender;
 use crate::runtime::{LogLine, Subject, log};
-use crate::security::mismatch::{compared, explained};
+use crate::security::mismatch::{describe_difference, describe_drop};
 
 /// Serves an incoming stream. If that fails, the error is logged. The error is also reported to the peer if
 /// the peer's protocol allows it.
@@ -35,14 +35,14 @@ pub(crate) async fn serve(
     from: SocketAddr,
 ) {
     let mut stream = FramedStream::new(&node.local, connection);
-    let limits = &permit.0;
+    let limits = &permit.limits;
     stream.source_memory = limits.sources.borrow().stream_memory(from);
 
     let result = serve_kind(&node, &permit, &mut stream, from).await;
     if let Err(failure) = result
         && !stream.was_port_check()
     {
-        count(&node.core, &failure);
+        report_failure(&node.core, &failure);
         send_rejection(&mut stream, &failure).await;
         log_failure(&node, &stream, failure, from);
     }
@@ -55,7 +55,7 @@ async fn serve_kind(
     stream: &mut FramedStream<'_>,
     from: SocketAddr,
 ) -> Result<(), StreamError> {
-    match stream.kind(permit).await? {
+    match stream.read_kind(permit).await? {
         StreamKind::PushPull => serve_push_pull(node, permit, stream, from).await,
         // Boxing keeps the future small for the other kinds of stream.
         StreamKind::Link => Box::pin(peer_link::serve(&node.peer_links, permit, stream, from)).await,
@@ -63,7 +63,7 @@ async fn serve_kind(
         StreamKind::Order => key_commands::serve(node, stream, from).await,
         StreamKind::Ping => {
             // A packet stream begins like a ping stream, but its first frame is a greeting.
-            let frame = stream.frame(MAX_PING).await?;
+            let frame = stream.read_frame(MAX_PING).await?;
             if Greeting::starts(&frame) && supports_packet_streams(node) {
                 packet_streams::serve(node, permit, stream, &frame, from).await
             } else {
@@ -94,7 +94,7 @@ async fn serve_push_pull(
     };
 
     if let Some(credentials) = credentials {
-        let limits = &permit.0;
+        let limits = &permit.limits;
         key_commands::hand_over(node, limits, id.clone(), addr, credentials);
     }
 
@@ -140,10 +140,10 @@ async fn receive_user_message(
     from: SocketAddr,
 ) -> Result<(), StreamError> {
     let max_size = node.core.config.max_message_size + MAX_PING;
-    let frame = stream.frame(max_size).await?;
+    let frame = stream.read_frame(max_size).await?;
     // The first byte is the kind of the message.
     let user_message = UserMessage::read(&frame[1..])?;
-    let payload = Payload::Own(frame.slice_ref(user_message.bytes));
+    let payload = Payload::Owned(frame.slice_ref(user_message.bytes));
 
     let sender = Sender::Address(from);
     let untyped_kind = "";
@@ -185,18 +185,18 @@ fn log_failure(node: &TransportNode, stream: &FramedStream<'_>, failure: StreamE
             log!(node.core, LogLine::StreamUnserved, debug, %from, "stream dropped: node is busy or stopping");
         }
         // This is not a warning, because the peer has probably just timed out or stopped.
-        StreamError::Wire(WireError::Truncated) if stream.ended => log!(
+        StreamError::Wire(WireError::Truncated) if stream.is_truncated => log!(
             node.core, LogLine::StreamEnded, debug, %from,
             "stream dropped: closed prematurely by the peer, which may have timed out"
         ),
         StreamError::Wire(error) => {
             let sender = Subject::Host(from.ip());
             let credentials = &node.shared.credentials;
-            node.core.refused.note(&sender, || explained(credentials, error, stream.claims()));
+            node.core.refused.note(&sender, || describe_drop(credentials, error, stream.claims()));
             log!(
                 node.core, LogLine::Stream(error).of(sender.clone()), warn[RefusedPeer], %from,
                 member = node.core.logs.member(&sender),
-                hint = %compared(credentials, error, stream.claims()),
+                hint = %describe_difference(credentials, error, stream.claims()),
                 "stream dropped: {error}"
             );
         }

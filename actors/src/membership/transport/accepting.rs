@@ -12,7 +12,7 @@ use super::{Transport, TransportNode, TransportState, accepted_streams};
 use crate::context::streams::limits::StreamUse;
 use crate::context::streams::sources::StreamEntry;
 use crate::metrics::actor_names::TRANSPORT;
-use crate::metrics::{DropReason, up};
+use crate::metrics::{DropReason, increment};
 use crate::network::{Connection, is_peer_specific_error};
 use crate::runtime::{LogLine, Subject, log};
 use crate::security::mismatch::refused_stream;
@@ -27,7 +27,7 @@ impl TransportState {
     /// Accepts as many incoming streams as the limits allow. After an error, accepting pauses for a backoff delay.
     pub(super) fn accept_streams(&mut self, node: &TransportNode, cx: &mut Context<'_>) -> io::Result<()> {
         if let Err(error) = self.poll_listener(node, cx) {
-            node.core.counters.drop(DropReason::AcceptFailed);
+            node.core.counters.count_drop(DropReason::AcceptFailed);
             log!(node.core, LogLine::NotAccepted, warn, %error, "failed to accept a stream");
             self.accept_backoff.on_error();
             return Err(error);
@@ -109,7 +109,7 @@ impl TransportState {
             // `sources` keeps the stream until its address has capacity.
             StreamEntry::Wait => {}
             StreamEntry::Refuse => {
-                node.core.counters.drop(DropReason::TooManyStreamsOfSource);
+                node.core.counters.count_drop(DropReason::TooManyStreamsOfSource);
                 let max = node.core.config.max_streams_per_source;
                 log!(
                     node.core, LogLine::TooManyFromSource.of(Subject::Host(from.ip())), warn, %from, max,
@@ -135,7 +135,7 @@ impl Transport {
             let Some(permit) = state.limits.permit(StreamUse::Served, Some(from)) else { return };
             drop(state);
 
-            up(&self.node.core.counters.streams_accepted);
+            increment(&self.node.core.counters.streams_accepted);
             self.node.core.hooks.fail_point(TRANSPORT, "stream");
             let task = accepted_streams::serve(self.node.clone(), permit, connection, from);
             self.node.local.spawn("stream", task);

@@ -155,7 +155,7 @@ impl Backlog {
     fn handlers_have_room(&self, local_messaging: &MessagingLocal, packet: &WaitingPacket) -> bool {
         let handlers = &local_messaging.handlers.table;
         let waker = self.waker.as_ref().unwrap_or(Waker::noop());
-        packet.content.parts.kinds().all(|kind| handlers.takes(kind, packet.message_count, waker))
+        packet.content.parts.kinds().all(|kind| handlers.poll_capacity(kind, packet.message_count, waker))
     }
 
     /// Adds a packet. If the backlog is full, the packet is dropped and counted.
@@ -163,7 +163,7 @@ impl Backlog {
         let message_count = content.parts.count();
         let size = memory_size(&content);
         if self.bytes + size > MAX_BYTES {
-            core.counters.drop_many(DropReason::HandlerBusy, message_count);
+            core.counters.count_drops(DropReason::HandlerBusy, message_count);
             log!(
                 core,
                 LogLine::HandlerBusy,
@@ -188,7 +188,7 @@ impl Backlog {
         let now = Instant::now();
         let last_request = self.last_pause_requests.get(from);
         let may_request = last_request.is_none_or(|last| now >= *last + PAUSE_REQUEST_INTERVAL);
-        if may_request && let Some(member) = core.present(from) {
+        if may_request && let Some(member) = core.live_member(from) {
             self.last_pause_requests.insert(from.clone(), now);
             self.members_to_pause.push(member);
         }
@@ -230,14 +230,14 @@ impl Transport {
         let is_for_other_node =
             content.to.as_ref().is_some_and(|to| node.core.view.borrow().local().id != *to);
         if is_for_other_node {
-            node.core.counters.drop(DropReason::NotForUs);
+            node.core.counters.count_drop(DropReason::NotForUs);
             return;
         }
 
         let TransportState { backlog, non_member_limit, .. } = &mut *self.state.borrow_mut();
         let is_encrypted_by_sender = sender_run != NodeId::ANY_RUN && sender_run == content.from.run();
         let source_addresses = &node.local_messaging.senders;
-        let senders = match node.core.present(&content.from) {
+        let senders = match node.core.live_member(&content.from) {
             None => Senders::non_member(addr, &content.from),
             Some(member)
                 if is_encrypted_by_sender || source_addresses.is_known_address(&member, addr.ip()) =>
@@ -264,7 +264,7 @@ impl Transport {
         let state = self.state.clone();
         self.node.local.spawn("sender", async move {
             let guard = lock.lock().await;
-            let is_verified = node.local_messaging.senders.proves(&node.shared, &member, addr.ip()).await;
+            let is_verified = node.local_messaging.senders.verify(&node.shared, &member, addr.ip()).await;
             let senders = if is_verified { Senders::verified(&member) } else { Senders::unverified(addr) };
 
             let backlog = &mut state.borrow_mut().backlog;

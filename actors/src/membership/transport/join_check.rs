@@ -136,7 +136,7 @@ impl<'a> JoinCheck<'a> {
     /// Sends one frame, and returns the first byte of the response.
     async fn ask(&mut self, question: &[u8]) -> Result<u8, StreamError> {
         self.stream.write(&[question]).await?;
-        let response = self.stream.answer(MAX_FRAME).await?;
+        let response = self.stream.read_answer(MAX_FRAME).await?;
         let code = response.first().ok_or(WireError::Truncated)?;
         Ok(*code)
     }
@@ -168,17 +168,17 @@ pub(super) async fn serve(
     joiner: NodeId,
     addr: SocketAddr,
 ) -> Result<(), StreamError> {
-    stream.frame(MAX_FRAME).await?;
+    stream.read_frame(MAX_FRAME).await?;
     let status_code = node.joining.attempts.own_status() as u8;
     stream.write(&[&[status_code]]).await?;
 
-    let question = stream.frame(MAX_FRAME).await?;
+    let question = stream.read_frame(MAX_FRAME).await?;
     let millis_bytes = question.first_chunk().ok_or(WireError::Truncated)?;
     let requested_limit = Duration::from_millis(u32::from_be_bytes(*millis_bytes).into());
     let deadline = Instant::now() + requested_limit.min(node.core.config.tcp_timeout);
 
     let seq = node.local.rng.borrow_mut().random();
-    let limits = &permit.0;
+    let limits = &permit.limits;
     let dial = match limits.permit(StreamUse::Own, None) {
         Some(dial_permit) => {
             let outcome = streams::ping(&node.local, &dial_permit, seq, joiner, addr, deadline).await;

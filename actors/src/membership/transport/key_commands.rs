@@ -19,9 +19,9 @@ use zeroize::Zeroize;
 
 use crate::context::actor_messages::{Answer, MemberCommand};
 use crate::context::streams::limits::{StreamLimits, StreamPermit, StreamUse};
-use crate::context::streams::{FramedStream, StreamCredentials, StreamError, count};
+use crate::context::streams::{FramedStream, StreamCredentials, StreamError, report_failure};
 use crate::membership::transport::{TransportNode, other_keys, push_pull, reply_with};
-use crate::metrics::{DropReason, up};
+use crate::metrics::{DropReason, increment};
 use crate::runtime::{LogLine, log, logs};
 
 /// Sends `request` to `member`. The request is either a key rotation command or a query for the list of dead
@@ -62,7 +62,7 @@ async fn send(
         Ok(status) => Err(format!("a different node answered: {}", logs::node(&status.id))),
         Err(failure) => {
             if matches!(failure, StreamError::Tls(_)) {
-                count(&node.core, &failure);
+                report_failure(&node.core, &failure);
             }
             Err(failure.to_string())
         }
@@ -89,7 +89,7 @@ async fn exchange(
     let request = native::encode_order(&AddressedCommand { from, to: to.clone(), order: command });
     stream.write(&[&request]).await?;
 
-    let response = stream.answer(MAX_STANDING).await?;
+    let response = stream.read_answer(MAX_STANDING).await?;
     Ok(native::decode_standing(&response)?)
 }
 
@@ -120,11 +120,11 @@ pub(crate) async fn serve(
 
     let is_status_query = command == RotationCommand::Tell;
     if !is_status_query {
-        up(&node.core.counters.orders);
+        increment(&node.core.counters.orders);
         let by = logs::node(&sender);
         let what = command.name();
         let refused = refusal.as_deref().unwrap_or("no");
-        log!(node.core, LogLine::Order, info, %by, %from, what, refused, "received a key, label or encryption command");
+        log!(node.core, LogLine::SecurityCommand, info, %by, %from, what, refused, "received a key, label or encryption command");
     }
 
     let status = RotationStatus { refused: refusal, ..credentials.status(local_id) };
@@ -137,7 +137,7 @@ async fn read_command(stream: &mut FramedStream<'_>) -> Result<AddressedCommand,
         return Err(WireError::Unsealed.into());
     }
 
-    let bytes = stream.frame(MAX_ORDER).await?;
+    let bytes = stream.read_frame(MAX_ORDER).await?;
     let decoded = native::decode_order(&bytes);
     // The command may contain a key.
     if let Ok(mut bytes) = bytes.try_into_mut() {
@@ -206,7 +206,7 @@ fn start_hand_over(
     commands: Vec<RotationCommand>,
 ) {
     let Some(permit) = limits.permit(StreamUse::Own, None) else {
-        node.core.counters.drop(DropReason::TooManyStreams);
+        node.core.counters.count_drop(DropReason::TooManyStreams);
         return;
     };
 
@@ -226,13 +226,13 @@ fn start_hand_over(
                 let to = logs::node(&joiner);
                 let error = logs::text(failure);
                 log!(
-                    node.core, LogLine::Order, warn, %to, what, %error,
+                    node.core, LogLine::SecurityCommand, warn, %to, what, %error,
                     "failed to send the current key or label to a joining node"
                 );
                 return;
             }
         }
-        up(&node.core.counters.handed_over);
+        increment(&node.core.counters.handed_over);
     });
 }
 
@@ -248,7 +248,7 @@ fn warn_if_key_is_missing(
     key: KeyId,
 ) {
     let Some(permit) = limits.permit(StreamUse::Own, None) else {
-        node.core.counters.drop(DropReason::TooManyStreams);
+        node.core.counters.count_drop(DropReason::TooManyStreams);
         return;
     };
 
@@ -262,7 +262,7 @@ fn warn_if_key_is_missing(
         if lacks_key {
             let to = logs::node(&joiner);
             log!(
-                node.core, LogLine::Order, warn, %to, %key,
+                node.core, LogLine::SecurityCommand, warn, %to, %key,
                 "joining node lacks this node's primary key, which was installed manually and is never sent; \
                     check whether one of the two nodes has missed a step of a key rotation"
             );

@@ -111,9 +111,9 @@ impl TransportState {
         let can_deliver = self.backlog.is_ready(&node.local_messaging);
 
         let mut held_packets = node.local.held_packets.borrow_mut();
-        let is_writable = held_packets.is_open(endpoint, cx);
+        let is_writable = held_packets.poll_writable(endpoint, cx);
         let can_send =
-            is_writable && (held_packets.holds() || node.shared.datagrams.is_ready(now(), cx.waker()));
+            is_writable && (held_packets.has_packets() || node.shared.datagrams.is_ready(now(), cx.waker()));
 
         is_readable || self.stream_packets.is_ready(cx) || can_deliver || can_send || self.can_serve_stream()
     }
@@ -195,10 +195,12 @@ impl Transport {
                 }
             }
             ToTransport::Upload(upload) => self.start_upload(upload),
-            ToTransport::PushPull { addr, why } => self.start_push_pull(addr, why),
+            ToTransport::PushPull { addr, purpose } => self.start_push_pull(addr, purpose),
             ToTransport::FormerRun(run) => self.node.former_instances.borrow_mut().note(run, now()),
             ToTransport::Command { member, command } => self.start_command(member, command),
-            ToTransport::Join { addr, whom, why, reply } => self.start_join(addr, whom, why, reply),
+            ToTransport::Join { addr, expected_name, purpose, reply } => {
+                self.start_join(addr, expected_name, purpose, reply);
+            }
         }
     }
 
@@ -295,7 +297,7 @@ impl Transport {
         let permit = self.state.borrow().limits.permit(StreamUse::Own, None);
         if permit.is_none() {
             let core = &self.node.core;
-            core.counters.drop(DropReason::TooManyStreams);
+            core.counters.count_drop(DropReason::TooManyStreams);
             let max = core.config.max_streams;
             log!(core, LogLine::TooManyStreams, warn, max, "cannot open a stream: max_streams reached");
         }

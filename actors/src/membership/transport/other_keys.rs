@@ -29,7 +29,7 @@ use crate::runtime::{LogLine, Subject, log, logs};
 pub(crate) fn candidate_keys(node: &TransportNode) -> Vec<Key> {
     let credentials = &node.shared.credentials;
     match &credentials.keyring {
-        Some(keyring) if credentials.encrypts() && is_alone(node) => keyring.others(),
+        Some(keyring) if credentials.encrypts() && is_alone(node) => keyring.fallback_keys(),
         _ => Vec::new(),
     }
 }

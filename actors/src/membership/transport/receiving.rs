@@ -25,10 +25,10 @@ use crate::context::actor_messages::{ToDelegates, ToDetector, ToQueue, ToState};
 use crate::context::packets::Via;
 use crate::membership::transport::former_instances::Addressee;
 use crate::metrics::actor_names::TRANSPORT;
-use crate::metrics::{DropReason, up};
+use crate::metrics::{DropReason, increment};
 use crate::network::is_peer_specific_error;
 use crate::runtime::{LogLine, Subject, log, now};
-use crate::security::mismatch::{OTHER_NETWORK, PacketClaims, compared, explained};
+use crate::security::mismatch::{OTHER_NETWORK, PacketClaims, describe_difference, describe_drop};
 
 /// Maximum number of datagrams that are read before the actor yields. Any remaining datagrams stay in the
 /// socket buffer.
@@ -61,7 +61,7 @@ impl Transport {
                     peer_errors += 1;
                 }
                 Err(error) => {
-                    self.node.core.counters.drop(DropReason::ReadFailed);
+                    self.node.core.counters.count_drop(DropReason::ReadFailed);
                     log!(self.node.core, LogLine::NotRead, warn, %error, "failed to receive datagrams");
                     self.state.borrow_mut().read_backoff.on_error();
                     return;
@@ -93,12 +93,12 @@ impl Transport {
         let counters = &self.node.core.counters;
         let byte_counter =
             if self.is_datagram.get() { &counters.bytes_received } else { &counters.stream_bytes_received };
-        up(&counters.packets_received);
+        increment(&counters.packets_received);
         byte_counter.fetch_add(packet.len() as u64, Relaxed);
 
         let from = canonical(from);
         if !self.node.core.config.allows(from.ip()) {
-            counters.drop(DropReason::NotAllowedPacket);
+            counters.count_drop(DropReason::NotAllowedPacket);
             self.node.core.refused.note(&Subject::At(from), || OTHER_NETWORK.to_owned());
             return;
         }
@@ -130,7 +130,7 @@ impl Transport {
         drop(view);
 
         if is_encryption_optional && encryption.is_none() {
-            up(&node.core.counters.packets_unsealed);
+            increment(&node.core.counters.packets_unsealed);
         }
         let sender_run = encryption.map_or(NodeId::ANY_RUN, |encryption| encryption.by);
         // A packet that is not encrypted for a specific instance could be replayed to other nodes, or after a restart.
@@ -143,7 +143,7 @@ impl Transport {
                     return Err(WireError::Unaddressed);
                 }
                 if let Err(reason) = self.dispatch_relay(message?, from, sender_run) {
-                    node.core.counters.drop(reason);
+                    node.core.counters.count_drop(reason);
                 }
                 continue;
             }
@@ -164,7 +164,7 @@ impl Transport {
 
             node.core.counters.received(&message);
             if let Err(reason) = self.dispatch(message, from, sender_run, &mut allowance, pings) {
-                node.core.counters.drop(reason);
+                node.core.counters.count_drop(reason);
             }
         }
         Ok(())
@@ -255,7 +255,7 @@ impl Transport {
         let is_duplicate = node.core.view.borrow().is_echo(&alive);
         if is_duplicate {
             node.core.hooks.count_update("alive", || "alive");
-            node.core.counters.drop(UpdateDropReason::Stale);
+            node.core.counters.count_drop(UpdateDropReason::Stale);
         } else {
             node.shared.push_update(ToState::Alive { alive: Box::new(alive), answered: false });
         }
@@ -306,7 +306,7 @@ impl Transport {
             // The message is outdated, because its sender has missed a refutation.
             node.shared.push_update(accusation);
         } else if incarnation - own_incarnation > node.core.config.accusation_step() {
-            node.core.counters.drop(UpdateDropReason::IncarnationStep);
+            node.core.counters.count_drop(UpdateDropReason::IncarnationStep);
         } else {
             node.shared.mailboxes.state.accusation(incarnation, accusation);
         }
@@ -355,7 +355,7 @@ impl Transport {
         if !is_from_member {
             self.rate_limit_non_member()?;
             // The request counts as dropped, because FailureDetector only answers it with a nack.
-            self.node.core.counters.drop(ProbeDropReason::UnknownAsker);
+            self.node.core.counters.count_drop(ProbeDropReason::UnknownAsker);
         }
         Ok(())
     }
@@ -390,7 +390,7 @@ impl Transport {
                 node.local.send_messages_via(via, (to, run), &messages, piggyback, report);
             }
             Ok(_) => {}
-            Err(reason) => node.core.counters.drop(reason),
+            Err(reason) => node.core.counters.count_drop(reason),
         }
         if has_postponed_probe {
             // Make FailureDetector reset its timer, which would otherwise wake the thread needlessly.
@@ -410,7 +410,7 @@ impl Transport {
     }
 
     fn report_skipped_message(&self, from: SocketAddr, error: WireError) {
-        self.node.core.counters.drop(error);
+        self.node.core.counters.count_drop(error);
         log!(
             self.node.core, LogLine::Packet(error).of(Subject::At(from)), warn, %from,
             "message dropped: {error}"
@@ -420,7 +420,7 @@ impl Transport {
     /// Counts and logs a packet that could not be read, with a hint at the settings that may differ.
     fn report_dropped_packet(&self, packet: &mut [u8], from: SocketAddr, error: WireError) {
         let node = &self.node;
-        node.core.counters.drop(error);
+        node.core.counters.count_drop(error);
         if error == WireError::Seal {
             let is_logged = self.log_if_for_former_instance(packet, from);
             if is_logged {
@@ -430,13 +430,13 @@ impl Transport {
 
         let sender = Subject::At(from);
         let credentials = &node.shared.credentials;
-        node.core.refused.note(&sender, || explained(credentials, error, PacketClaims::of(packet)));
+        node.core.refused.note(&sender, || describe_drop(credentials, error, PacketClaims::of(packet)));
 
         let len = packet.len();
         log!(
             node.core, LogLine::Packet(error).of(sender.clone()), warn[RefusedPeer], %from,
             member = node.core.logs.member(&sender),
-            len, hint = %compared(credentials, error, PacketClaims::of(packet)),
+            len, hint = %describe_difference(credentials, error, PacketClaims::of(packet)),
             "packet dropped: {error}"
         );
         tracing::trace!(%from, %error, len, "dropped");
@@ -451,7 +451,7 @@ impl Transport {
         let sender = Subject::At(from);
         match addressee {
             Addressee::Former => log!(
-                node.core, LogLine::FormerRun.of(sender.clone()), debug, %from,
+                node.core, LogLine::PreviousInstance.of(sender.clone()), debug, %from,
                 member = node.core.logs.member(&sender),
                 "packet dropped: addressed to a previous instance of this node; the sender has not \
                     learned of the restart yet"

@@ -14,7 +14,7 @@ use memberlist_protocol::wire::packet::packing::Packer;
 
 use super::Transport;
 use crate::context::datagrams::{DatagramPacket, Target};
-use crate::context::packets::OUT;
+use crate::context::packets::PACKET_BUFFER;
 use crate::metrics::DropReason;
 use crate::runtime::{LogLine, log, now};
 
@@ -57,7 +57,7 @@ impl Transport {
         let member = probe::member_at(&view, &request.from, from).ok_or(ProbeDropReason::UnknownAsker)?;
 
         let pause = Duration::from_millis(request.millis.into()).min(MAX_PAUSE_DURATION);
-        self.node.shared.datagrams.hold(member.addr, member.id.run(), now() + pause);
+        self.node.shared.datagrams.pause(member.addr, member.id.run(), now() + pause);
         Ok(())
     }
 
@@ -70,13 +70,13 @@ impl Transport {
         let mut budget = SENT_PER_TURN;
         while budget > 0 && !node.local.held_packets.borrow().is_blocked() {
             // All of these packets go to the same node.
-            let packets = node.shared.datagrams.next_some(budget.min(MAX_BATCH_PACKETS));
+            let packets = node.shared.datagrams.take_batch(budget.min(MAX_BATCH_PACKETS));
             let Some(first) = packets.front() else { return };
 
             let Target { addr, run, .. } = first.to;
             if self.is_stream_busy(addr, run) {
                 // The stream ends this pause early when it has room again.
-                node.shared.datagrams.hold(addr, run, now() + node.core.config.probe_timeout);
+                node.shared.datagrams.pause(addr, run, now() + node.core.config.probe_timeout);
                 self.put_back(packets.into_iter());
                 continue;
             }
@@ -108,7 +108,7 @@ impl Transport {
         body_buffer: &mut [u8],
         batch: &mut PacketBatch,
     ) {
-        OUT.with_borrow_mut(|packet_buffer| {
+        PACKET_BUFFER.with_borrow_mut(|packet_buffer| {
             self.encode_packets(&mut packets, body_buffer, packet_buffer, batch);
         });
 
@@ -137,7 +137,7 @@ impl Transport {
             let mut packer = Packer::body(body_buffer).speaking(node.core.config.wire);
             let fits = packer.push_direct(&from, packet.to.id.as_ref(), packet.parts.as_bytes());
             if !fits {
-                node.core.counters.drop_many(DropReason::NoRoom, packet.parts.parts());
+                node.core.counters.count_drops(DropReason::NoRoom, packet.parts.parts());
                 continue;
             }
 
@@ -145,13 +145,13 @@ impl Transport {
             let len = packer.len();
             let is_wrapped = node.local.wrap(packet.to.run, &body_buffer[..len], packet_buffer);
             if !is_wrapped {
-                node.shared.datagrams.done(packet);
+                node.shared.datagrams.recycle(packet);
                 continue;
             }
 
             if uses_stream {
                 node.local.send_on_stream(packet.to.addr, packet_buffer);
-                node.shared.datagrams.done(packet);
+                node.shared.datagrams.recycle(packet);
                 continue;
             }
 
@@ -175,7 +175,7 @@ impl Transport {
                 Ok(sent_count) => sent_count,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return false,
                 Err(error) => {
-                    node.core.counters.drop(DropReason::SendFailed);
+                    node.core.counters.count_drop(DropReason::SendFailed);
                     let len = batch.packet_len;
                     log!(node.core, LogLine::NotSent, warn[DatagramNotSent], %to, %error, len, "failed to send packet");
                     // Give up on the first packet only.
@@ -184,7 +184,7 @@ impl Transport {
             };
 
             for packet in batch.remove_front(finished_count) {
-                node.shared.datagrams.done(packet);
+                node.shared.datagrams.recycle(packet);
             }
         }
         true

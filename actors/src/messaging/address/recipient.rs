@@ -60,7 +60,7 @@ impl<M: PeerMessage<Result = ()>> Forwarder<M> for ToAddress<M> {
             // A panic in the application's `Serialize` is reported as the loss of this message.
             if let Err(error) = queued.unwrap_or_else(|panic| Err(SendError::Encode(panic))) {
                 let core = &remote.peer.node.core;
-                core.counters.drop(DropReason::Undelivered);
+                core.counters.count_drop(DropReason::Undelivered);
                 losses::log_lost_via_recipient(core, remote.peer.id(), M::KIND, &error);
             } else if let Some(reply) = reply {
                 let _ = reply.send(());

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use crate::context::delivery::DeliveryReport;
 use crate::messaging::answers::HandlerResult;
 use crate::messaging::context::MessagingNode;
-use crate::messaging::handlers::route::{name_of, refused};
+use crate::messaging::handlers::route::{describe_sender, refuse};
 use crate::messaging::handlers::{IncomingMessage, Payload, UnlinkedMessage};
 use crate::messaging::local::MessagingLocal;
 use crate::messaging::send_queues::{MessageKind, OutboundMessage};
@@ -58,20 +58,20 @@ impl MessagingLocal {
         let route = if has_fingerprint { self.route(HandlerName::of(kind)) } else { None };
 
         if let Some(route) = &route {
-            let served = &route.of;
+            let served = &route.message_type;
             let Some(comparison) = self.handlers.remote_types.compare(wire_kind, served) else {
                 self.hold_until_described(from, wire_kind, served, message);
                 return;
             };
             if let Err(reason) = comparison {
                 report_mismatch(&self.core, from, served, &reason);
-                refuse(&self.core, message);
+                refuse_as_undecodable(&self.core, message);
                 return;
             }
         }
 
         let UnlinkedMessage { bytes, reliable, reply } = message;
-        let mut incoming = IncomingMessage::new(from, kind, Payload::Own(bytes));
+        let mut incoming = IncomingMessage::new(from, kind, Payload::Owned(bytes));
         incoming.reliable = reliable;
         let receipt = match route {
             Some(route) => (route.deliver)(&route, &self.core, &mut incoming),
@@ -91,7 +91,7 @@ impl MessagingLocal {
     ) {
         let Some(peer) = from.id() else {
             log_refusal(&self.core, from, served, SCHEMA_UNKNOWN, "the sender is not known to be a member");
-            refuse(&self.core, message);
+            refuse_as_undecodable(&self.core, message);
             return;
         };
 
@@ -125,7 +125,7 @@ impl MessagingLocal {
             Err(reason) => {
                 log_refusal(&self.core, &from, &served, SCHEMA_UNKNOWN, &reason);
                 for message in messages {
-                    refuse(&self.core, message);
+                    refuse_as_undecodable(&self.core, message);
                 }
             }
         }
@@ -142,7 +142,7 @@ async fn request_schema(
 
     // A broadcast can arrive before the update that announces its origin, so wait until the peer is a member.
     let mut views = node.core.view.follow();
-    while node.core.present(peer).is_none() {
+    while node.core.live_member(peer).is_none() {
         if views.changed().await.is_err() {
             break;
         }
@@ -165,7 +165,7 @@ async fn request_schema(
 /// fingerprint.
 pub(super) fn describe(request: &mut IncomingMessage<'_>) -> Receipt {
     let Some(message_type) = MessageType::with_tagged_kind(&request.bytes) else {
-        return refused(request.answer.take(), Receipt::NoHandler);
+        return refuse(request.answer.take(), Receipt::NoHandler);
     };
     if let Some(answer) = request.answer.take() {
         answer.send(HandlerResult::Reply(message_type.description().into()));
@@ -173,13 +173,13 @@ pub(super) fn describe(request: &mut IncomingMessage<'_>) -> Receipt {
     Receipt::Taken
 }
 
-fn refuse(core: &Core, message: UnlinkedMessage) {
-    core.counters.drop(DropReason::Undecodable);
+fn refuse_as_undecodable(core: &Core, message: UnlinkedMessage) {
+    core.counters.count_drop(DropReason::Undecodable);
     send_receipt(message.reply, Receipt::Undecodable);
 }
 
 fn refuse_as_busy(core: &Core, message: UnlinkedMessage) {
-    core.counters.drop(DropReason::HandlerBusy);
+    core.counters.count_drop(DropReason::HandlerBusy);
     log!(
         core,
         LogLine::HandlerBusy,
@@ -208,7 +208,7 @@ fn report_mismatch(core: &Core, from: &Sender, served: &MessageType, reason: &st
     core.mismatches.note_refusal(peer, served.kind(), Direction::Incoming);
 
     // Unlike the line of `log_refusal`, this line is tagged with its cause.
-    let (name, from) = name_of(from);
+    let (name, from) = describe_sender(from);
     let subject = Subject::Messages(served.kind(), name);
     log!(
         core,
@@ -223,7 +223,7 @@ fn report_mismatch(core: &Core, from: &Sender, served: &MessageType, reason: &st
 }
 
 fn log_refusal(core: &Core, from: &Sender, served: &MessageType, problem: &str, reason: &str) {
-    let (name, from) = name_of(from);
+    let (name, from) = describe_sender(from);
     let subject = Subject::Messages(served.kind(), name);
     log!(
         core,

@@ -14,7 +14,7 @@ use self::established::IsEstablished;
 use self::fingerprints::{DESCRIBE, describe};
 use super::local::MessagingLocal;
 use crate::context::actor_messages::ToDelegates;
-use crate::messaging::handlers::route::{Route, unserved};
+use crate::messaging::handlers::route::{Route, refuse_unserved};
 use crate::messaging::handlers::{HandlerRegistration, IncomingMessage, StartedUpload};
 use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::upload::Body;
@@ -33,7 +33,7 @@ pub(crate) fn without_handler(core: &Core, message: &mut IncomingMessage<'_>) ->
     match message.name.kind {
         DESCRIBE => describe(message),
         IsEstablished::KIND => established::respond(core, message),
-        _ => unserved(core, message),
+        _ => refuse_unserved(core, message),
     }
 }
 
@@ -98,7 +98,7 @@ impl MessagingLocal {
         let pending = self.shared.mailboxes.delegates.take_early(|item| {
             let ToDelegates::Serve(registration) = item else { return false };
             registrations_seen += 1;
-            registrations_seen <= MAX_REGISTERED_EARLY || registration.at == handler_number
+            registrations_seen <= MAX_REGISTERED_EARLY || registration.handler_number == handler_number
         });
 
         let has_registrations = !pending.is_empty();

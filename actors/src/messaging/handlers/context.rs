@@ -62,7 +62,7 @@ impl MessageContext {
         let age_millis = (clock as u32).wrapping_sub(self.arrival_clock);
         let arrival_clock = clock.saturating_sub(age_millis.into());
 
-        Some(RequestTimes { since: core.clock.instant_of(arrival_clock), until: self.deadline? })
+        Some(RequestTimes { queued_at: core.clock.instant_of(arrival_clock), deadline: self.deadline? })
     }
 
     /// Returns whether something must be sent or released after the message has been handled.

@@ -70,7 +70,7 @@ pub use self::gate::FlowGate;
 pub(crate) use self::owner::HandlerOwner;
 pub(crate) use self::registration::HandlerRegistration;
 pub(crate) use self::remote_types::UnlinkedMessage;
-pub(crate) use self::route::{Forward, read, report_unreadable};
+pub(crate) use self::route::{Forward, decode_and_handle, report_unreadable};
 pub(crate) use self::slots::without_arbiter;
 pub(crate) use self::table::{FoundHandler, HandlerTable};
 pub(crate) use self::uploads::StartedUpload;
@@ -82,7 +82,7 @@ use uploads::UploadRoute;
 /// The bytes of a message, either borrowed from the read buffer or owned.
 pub(crate) enum Payload<'a> {
     Borrowed(&'a [u8]),
-    Own(Bytes),
+    Owned(Bytes),
 }
 
 impl Payload<'_> {
@@ -90,7 +90,7 @@ impl Payload<'_> {
     fn to_bytes(&self) -> Bytes {
         match self {
             Self::Borrowed(bytes) => Bytes::copy_from_slice(bytes),
-            Self::Own(bytes) => bytes.clone(),
+            Self::Owned(bytes) => bytes.clone(),
         }
     }
 }
@@ -102,7 +102,7 @@ impl Deref for Payload<'_> {
     fn deref(&self) -> &[u8] {
         match self {
             Self::Borrowed(bytes) => bytes,
-            Self::Own(bytes) => bytes,
+            Self::Owned(bytes) => bytes,
         }
     }
 }
@@ -184,7 +184,7 @@ impl Handlers {
             && let Some(schema) = schema
             && !self.is_head_compatible(core, name, &from, schema, route)
         {
-            core.counters.drop(DropReason::Undecodable);
+            core.counters.count_drop(DropReason::Undecodable);
             return Err(Receipt::Undecodable);
         }
 
@@ -193,7 +193,7 @@ impl Handlers {
             None => Err(Receipt::NoHandler),
         };
         if matches!(started, Err(Receipt::NoHandler)) {
-            core.counters.drop(DropReason::NoHandler);
+            core.counters.count_drop(DropReason::NoHandler);
         }
         started
     }
@@ -218,7 +218,14 @@ impl Handlers {
         // This count only invalidates cached results, of which the new set has none.
         let registrations = 0;
         let is_request = true;
-        types.fit(core, &self.table.mismatches, registrations, (&sender, name), &route.head_type, is_request)
+        types.accepts(
+            core,
+            &self.table.mismatches,
+            registrations,
+            (&sender, name),
+            &route.head_type,
+            is_request,
+        )
     }
 
     /// Removes the handler that a subscription has registered.

@@ -15,7 +15,7 @@ pub(crate) enum HandlerOwner {
 impl HandlerOwner {
     /// Counts messages that were accepted for a handler, but that the handler will never finish.
     pub(super) fn count_lost(self, core: &Core, count: usize) {
-        core.counters.drop_many(DropReason::HandlerGone, count);
+        core.counters.count_drops(DropReason::HandlerGone, count);
         if self == Self::Application {
             core.intake.note_lost(count);
         }

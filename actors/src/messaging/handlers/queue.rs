@@ -227,7 +227,7 @@ impl<T: Handled> HandlerQueue<T> {
 
     /// Counts and logs a message that is refused because the queue is full.
     pub(super) fn report_full(&self) {
-        self.core.counters.drop(DropReason::HandlerBusy);
+        self.core.counters.count_drop(DropReason::HandlerBusy);
         self.warn(
             LogLine::HandlerBusy,
             "message dropped: handler queue is full; it holds 1024 messages or 4 MiB, and up to 65536 messages or \

@@ -42,7 +42,7 @@ const DEFAULT_HANDLER: u64 = 0;
 /// A handler that is waiting to be registered.
 pub(crate) struct HandlerRegistration {
     /// The handler's number.
-    pub(crate) at: u64,
+    pub(crate) handler_number: u64,
     pub(crate) owner: HandlerOwner,
     register: Box<Register>,
 }
@@ -63,7 +63,7 @@ impl<W, F: Fn(&Sender, Option<Instant>) -> Option<W> + Send + Sync + 'static> Pr
 
 impl HandlerRegistration {
     fn new(handler_number: u64, register: Box<Register>) -> Self {
-        Self { at: handler_number, owner: HandlerOwner::Application, register }
+        Self { handler_number, owner: HandlerOwner::Application, register }
     }
 
     /// Creates a registration for a handler of all untyped messages.
@@ -171,7 +171,7 @@ impl HandlerRegistration {
             let route = Route {
                 subscription_id,
                 name: HandlerName { kind: M::KIND, number: handler_number },
-                of: message_type,
+                message_type,
                 queue: Some(queue.clone()),
                 recipients: None,
                 deliver: deliver_to_queue(queue.clone(), prepare_wrap, span_label),
@@ -202,7 +202,7 @@ impl HandlerRegistration {
             let route = Route {
                 subscription_id,
                 name: HandlerName { kind: M::KIND, number: handler_number },
-                of: message_type,
+                message_type,
                 queue: None,
                 recipients: Some(recipients.clone()),
                 deliver: deliver_to_forwarder(Mutex::new(forward), recipients, label),
@@ -222,7 +222,7 @@ impl HandlerRegistration {
         let route = Route {
             subscription_id,
             name: HandlerName { kind: M::KIND, number: handler_number },
-            of: MessageType::of::<M>(),
+            message_type: MessageType::of::<M>(),
             queue: None,
             recipients: None,
             deliver: deliver_to_responder(respond),

@@ -54,7 +54,7 @@ impl Shedding {
             if self.next_probe.is_some_and(|next_probe| now < next_probe) {
                 return None;
             }
-            self.next_probe = Some(request.until.min(now + PROBE_INTERVAL));
+            self.next_probe = Some(request.deadline.min(now + PROBE_INTERVAL));
         }
         Some(start_by)
     }
@@ -100,9 +100,9 @@ mod tests {
     fn stuck_handler_gets_only_probes_until_it_returns_a_result() {
         let start = now();
         let admits = |shedding: &mut Shedding, millis| {
-            let since = start + Duration::from_millis(millis);
-            let request = RequestTimes { since, until: since + 10 * PROBE_INTERVAL };
-            shedding.admit(request, since).is_some()
+            let queued_at = start + Duration::from_millis(millis);
+            let request = RequestTimes { queued_at, deadline: queued_at + 10 * PROBE_INTERVAL };
+            shedding.admit(request, queued_at).is_some()
         };
         let mut shedding = Shedding::default();
 

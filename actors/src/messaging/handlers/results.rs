@@ -102,9 +102,10 @@ impl<T: Handled> Results<T> {
         let Some(times) = request.times(&self.queue.core) else { return false };
 
         // Under overload, a request must start well before its deadline.
-        let is_overloaded = self.shedding.overload.is_active(times.since) && self.queue.target.connected();
+        let is_overloaded =
+            self.shedding.overload.is_active(times.queued_at) && self.queue.target.connected();
         let max_wait = if is_overloaded { times.timeout() / WAIT_DIVISOR } else { times.timeout() };
-        is_late(times.since + max_wait, now())
+        is_late(times.queued_at + max_wait, now())
     }
 
     /// Drops a request. Its caller times out, because the wire has no refusal for an accepted request.
@@ -116,7 +117,7 @@ impl<T: Handled> Results<T> {
             answer.discard();
         }
 
-        self.queue.core.counters.drop(DropReason::Expired);
+        self.queue.core.counters.count_drop(DropReason::Expired);
         // The library repeats its own requests, or reports their failure in its own terms.
         if self.queue.owner() == HandlerOwner::Library {
             return;

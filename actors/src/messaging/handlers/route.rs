@@ -44,7 +44,7 @@ pub(crate) struct Route {
     pub(super) subscription_id: u64,
     pub(super) name: HandlerName<'static>,
     /// The message type that the handler expects.
-    pub(crate) of: MessageType,
+    pub(crate) message_type: MessageType,
     /// The handler's queue. `None` if the handler is a function inside this library, which is called
     /// directly.
     pub(super) queue: Option<Arc<dyn MessageQueue>>,
@@ -107,27 +107,27 @@ where
 {
     Box::new(move |route, core, incoming| {
         let Some(wrap) = prepare_wrap(incoming.from, incoming.deadline) else {
-            return unserved(core, incoming);
+            return refuse_unserved(core, incoming);
         };
 
         // Check the capacity first, to avoid decoding a message that will be refused.
         let can_pause = incoming.paused_kinds.is_some();
         if !queue.has_room(incoming.bytes.len(), can_pause) {
             queue.report_full();
-            return refused(incoming.answer.take(), Receipt::Busy);
+            return refuse(incoming.answer.take(), Receipt::Busy);
         }
         let is_request = incoming.answer.is_some();
         let Some(Accepted { arrival, nested }) = queue.accept(incoming.from, is_request) else {
-            return refused(incoming.answer.take(), Receipt::Busy);
+            return refuse(incoming.answer.take(), Receipt::Busy);
         };
 
-        let decoded = read(core, &route.of, incoming.from, &incoming.bytes, |msg| {
+        let decoded = decode_and_handle(core, &route.message_type, incoming.from, &incoming.bytes, |msg| {
             let span = incoming.span(core, &label);
             (wrap(msg, &span), span)
         });
         let Some((msg, span)) = decoded else {
             queue.finish(1);
-            return refused(incoming.answer.take(), Receipt::Undecodable);
+            return refuse(incoming.answer.take(), Receipt::Undecodable);
         };
 
         let context = MessageContext::new(core, incoming, span, nested);
@@ -141,8 +141,8 @@ where
             Err(QueuedMessage { msg, context, .. }) => {
                 // The message's `Drop` is application code, which may panic.
                 let _ = catch(|| drop(msg));
-                core.counters.drop(DropReason::NoHandler);
-                refused(context.answer, Receipt::NoHandler)
+                core.counters.count_drop(DropReason::NoHandler);
+                refuse(context.answer, Receipt::NoHandler)
             }
         }
     })
@@ -155,12 +155,12 @@ pub(super) fn deliver_to_forwarder<M: PeerMessage<Result = ()>>(
     label: SpanLabel,
 ) -> Box<Deliver> {
     Box::new(move |route, core, incoming| {
-        let Some(from) = incoming.from.id().cloned() else { return unserved(core, incoming) };
+        let Some(from) = incoming.from.id().cloned() else { return refuse_unserved(core, incoming) };
         if is_expired(incoming) {
             return drop_expired(core, incoming);
         }
 
-        let forwarded = read(core, &route.of, incoming.from, &incoming.bytes, |msg| {
+        let forwarded = decode_and_handle(core, &route.message_type, incoming.from, &incoming.bytes, |msg| {
             let span = incoming.span(core, &label);
             let _span_guards = (span.get().map(tracing::Span::enter), span.offer());
 
@@ -169,7 +169,7 @@ pub(super) fn deliver_to_forwarder<M: PeerMessage<Result = ()>>(
             recipients.are_behind.store(!are_keeping_up, Relaxed);
         });
         if forwarded.is_none() {
-            return refused(incoming.answer.take(), Receipt::Undecodable);
+            return refuse(incoming.answer.take(), Receipt::Undecodable);
         }
 
         if route.gate().is_some_and(FlowGate::is_closed) {
@@ -188,14 +188,16 @@ pub(super) fn deliver_to_responder<M: PeerMessage>(
 ) -> Box<Deliver> {
     Box::new(move |route, core, incoming| {
         if incoming.from.id().is_none() {
-            return unserved(core, incoming);
+            return refuse_unserved(core, incoming);
         }
         if is_expired(incoming) {
             return drop_expired(core, incoming);
         }
 
-        let Some(result) = read(core, &route.of, incoming.from, &incoming.bytes, &respond) else {
-            return refused(incoming.answer.take(), Receipt::Undecodable);
+        let Some(result) =
+            decode_and_handle(core, &route.message_type, incoming.from, &incoming.bytes, &respond)
+        else {
+            return refuse(incoming.answer.take(), Receipt::Undecodable);
         };
         if let Some(answer) = incoming.answer.take() {
             answer.send(HandlerResult::of::<M>(result, core.config.max_message_size));
@@ -211,13 +213,13 @@ fn is_expired(incoming: &IncomingMessage<'_>) -> bool {
 
 /// Accepts a request that has expired, and drops it without a response. Its caller times out.
 fn drop_expired(core: &Core, incoming: &mut IncomingMessage<'_>) -> Receipt {
-    core.counters.drop(DropReason::Expired);
-    refused(incoming.answer.take(), Receipt::Taken)
+    core.counters.count_drop(DropReason::Expired);
+    refuse(incoming.answer.take(), Receipt::Taken)
 }
 
 /// Decodes a message and passes it to `handle`. If decoding fails or either step panics, counts and logs the message,
 /// and returns `None`.
-pub(crate) fn read<M: PeerMessage, R>(
+pub(crate) fn decode_and_handle<M: PeerMessage, R>(
     core: &Core,
     served: &MessageType,
     from: &Sender,
@@ -239,9 +241,9 @@ pub(crate) fn report_unreadable<M: PeerMessage>(
     from: &Sender,
     bytes: &[u8],
 ) {
-    core.counters.drop(DropReason::Undecodable);
+    core.counters.count_drop(DropReason::Undecodable);
 
-    let (sender_name, sender_description) = name_of(from);
+    let (sender_name, sender_description) = describe_sender(from);
     let subject = Subject::Messages(served.kind(), sender_name);
     log!(
         core,
@@ -257,7 +259,7 @@ pub(crate) fn report_unreadable<M: PeerMessage>(
 
 /// Returns two ways to identify a message's sender in the log: the sender's name, and a description for use
 /// as a log field.
-pub(crate) fn name_of(from: &Sender) -> (Name, String) {
+pub(crate) fn describe_sender(from: &Sender) -> (Name, String) {
     match from {
         Sender::Member(id) | Sender::Stranger(id) => (id.shared_name().clone(), logs::node(id).to_string()),
         Sender::Address(addr) => (addr.to_string().as_str().into(), addr.to_string()),
@@ -294,14 +296,14 @@ pub(super) fn pause_sender(paused_kinds: Option<&PausedKinds>, name: HandlerName
 }
 
 /// Rejects a message for which no handler is registered, and counts the rejection in the metrics.
-pub(crate) fn unserved(core: &Core, incoming: &mut IncomingMessage<'_>) -> Receipt {
-    core.counters.drop(DropReason::NoHandler);
-    refused(incoming.answer.take(), Receipt::NoHandler)
+pub(crate) fn refuse_unserved(core: &Core, incoming: &mut IncomingMessage<'_>) -> Receipt {
+    core.counters.count_drop(DropReason::NoHandler);
+    refuse(incoming.answer.take(), Receipt::NoHandler)
 }
 
 /// Rejects a message and returns `receipt` unchanged. If the message is a request, its response handle is
 /// discarded, because the receipt already tells the sender the outcome.
-pub(crate) fn refused(answer: Option<Answer>, receipt: Receipt) -> Receipt {
+pub(crate) fn refuse(answer: Option<Answer>, receipt: Receipt) -> Receipt {
     if let Some(answer) = answer {
         answer.discard();
     }

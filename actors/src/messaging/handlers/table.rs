@@ -19,7 +19,7 @@ use super::context::MessageContext;
 use super::excess::ExcessBytes;
 use super::owner::HandlerOwner;
 use super::queue::{HandlerQueue, MessageQueue, QueuedMessage};
-use super::route::{Route, check_same_type, pause_sender, refused, unserved};
+use super::route::{Route, check_same_type, pause_sender, refuse, refuse_unserved};
 use crate::context::actor_messages::Backlog;
 use crate::messaging::send_queues::types::LoggedMismatches;
 use crate::metrics::DropReason;
@@ -122,7 +122,7 @@ impl Routes {
         // Requests must be typed.
         let is_request = incoming.answer.is_some();
         if is_request {
-            return unserved(core, incoming);
+            return refuse_unserved(core, incoming);
         }
 
         let bytes = incoming.bytes.to_bytes();
@@ -150,7 +150,7 @@ impl Routes {
                     }
                     receipt = Receipt::Taken;
                 }
-                Err(_) => core.counters.drop(DropReason::HandlerGone),
+                Err(_) => core.counters.count_drop(DropReason::HandlerGone),
             }
         }
         receipt
@@ -182,11 +182,18 @@ impl FoundHandler<'_> {
         let sender_and_handler = (incoming.from, incoming.name);
         let is_request = incoming.answer.is_some();
         let is_compatible = incoming.types.is_none_or(|types| {
-            types.fit(core, self.mismatches, routes.registrations, sender_and_handler, &route.of, is_request)
+            types.accepts(
+                core,
+                self.mismatches,
+                routes.registrations,
+                sender_and_handler,
+                &route.message_type,
+                is_request,
+            )
         });
         if !is_compatible {
-            core.counters.drop(DropReason::Undecodable);
-            return Some(refused(incoming.answer.take(), Receipt::Undecodable));
+            core.counters.count_drop(DropReason::Undecodable);
+            return Some(refuse(incoming.answer.take(), Receipt::Undecodable));
         }
 
         Some((route.deliver)(route, core, incoming))
@@ -245,8 +252,8 @@ impl HandlerTable {
     /// has the same name but a different message type.
     pub(super) fn add(&self, core: &Core, route: Route) -> bool {
         let running_route = self.open_route(route.name);
-        let served_type = running_route.as_ref().map(|running| &running.of);
-        if !check_same_type(core, served_type, &route.of) {
+        let served_type = running_route.as_ref().map(|running| &running.message_type);
+        if !check_same_type(core, served_type, &route.message_type) {
             return false;
         }
         let kind = route.name.kind;
@@ -331,7 +338,7 @@ impl HandlerTable {
     /// handler for `kind` must have enough queue capacity. Handlers that are marked as too slow are ignored.
     ///
     /// If this returns false, `waker` is woken when capacity may be available.
-    pub(crate) fn takes(&self, kind: &str, count: usize, waker: &Waker) -> bool {
+    pub(crate) fn poll_capacity(&self, kind: &str, count: usize, waker: &Waker) -> bool {
         let name = HandlerName::of(untag(kind));
         self.read().queues(name).all(|queue| queue.poll_capacity(count, waker))
     }

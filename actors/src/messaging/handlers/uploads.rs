@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use super::label::HandlerLabel;
 use super::owner::HandlerOwner;
 use crate::messaging::answers::HandlerResult;
-use crate::messaging::handlers::read;
+use crate::messaging::handlers::decode_and_handle;
 use crate::metrics::DropReason;
 use crate::public_types::Sender;
 use crate::public_types::message_type::MessageType;
@@ -82,7 +82,7 @@ impl<M: PeerMessage> UploadHandler<M> {
 
         let label = HandlerLabel { kind: M::KIND, name: None };
         let Some(limit_guard) = self.running.add(&from) else {
-            core.counters.drop(DropReason::HandlerBusy);
+            core.counters.count_drop(DropReason::HandlerBusy);
             label.warn(
                 core,
                 LogLine::HandlerBusy,
@@ -98,7 +98,8 @@ impl<M: PeerMessage> UploadHandler<M> {
 
         let sender = Sender::Member(from.clone());
         let into_upload = |head| Upload { from, head, body };
-        let upload = read(core, &self.head_type, &sender, head, into_upload).ok_or(Receipt::Undecodable)?;
+        let upload = decode_and_handle(core, &self.head_type, &sender, head, into_upload)
+            .ok_or(Receipt::Undecodable)?;
 
         let (response_sender, response_receiver) = oneshot::channel();
         let request = self.recipient.send(upload);

@@ -127,7 +127,7 @@ impl Peer {
 
     /// Returns the member's current record, or `None` if this instance is no longer alive or suspect.
     pub fn member(&self) -> Option<Arc<Member>> {
-        self.node.core.present(&self.id)
+        self.node.core.live_member(&self.id)
     }
 
     /// Sends untyped bytes in a datagram, like `SendBestEffort` in HashiCorp memberlist. Prefer
@@ -499,7 +499,7 @@ impl Peer {
         };
 
         let outbound = OutboundMessage {
-            what: MessageKind::Tell(handler),
+            kind: MessageKind::Tell(handler),
             find_type,
             bytes,
             report,

@@ -32,7 +32,7 @@ impl<M: PeerMessage<Result = ()>> Forwarder<M> for ToPeer {
             Err(panic) => Err(SendError::Encode(panic)),
         };
         if let Err(error) = queued {
-            peer.node.core.counters.drop(DropReason::Undelivered);
+            peer.node.core.counters.count_drop(DropReason::Undelivered);
             losses::log_lost_via_recipient(&peer.node.core, peer.id(), M::KIND, &error);
         }
 

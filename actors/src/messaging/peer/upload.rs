@@ -94,7 +94,7 @@ impl Peer {
         let upload = OutboundUpload {
             to: self.id.clone(),
             handler: HandlerName { kind: M::KIND, number },
-            of: MessageType::of::<M>(),
+            message_type: MessageType::of::<M>(),
             head,
             pieces: piece_receiver,
             reply,

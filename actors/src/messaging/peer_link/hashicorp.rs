@@ -53,12 +53,12 @@ pub(super) async fn run(
         link.purge(&node.core, now());
 
         // Close an idle link, so that it no longer counts towards `max_links`.
-        let is_idle = timeout(IDLE_TIMEOUT, link.waits(carrier)).await.is_err();
+        let is_idle = timeout(IDLE_TIMEOUT, link.wait_for_message(carrier)).await.is_err();
         if is_idle || link.is_ended() {
             return Err(StreamError::Unserved);
         }
         // The peer may have changed its address or left the cluster.
-        if node.core.present(&link.peer).is_none_or(|member| member.addr != addr) {
+        if node.core.live_member(&link.peer).is_none_or(|member| member.addr != addr) {
             return Err(StreamError::Unserved);
         }
 
@@ -80,7 +80,7 @@ pub(super) async fn run(
 
 fn take_message(link: &Link, carrier: Carrier) -> Option<NextMessage> {
     let mut next = None;
-    link.next(carrier, Waker::noop(), |lane, number, OutboundMessage { what: kind, bytes, .. }| {
+    link.write_queued(carrier, Waker::noop(), |lane, number, OutboundMessage { kind, bytes, .. }| {
         let prefix_len = match kind {
             // HashiCorp's protocol has no address prefix on broadcasts.
             MessageKind::Broadcast => codec::decode_address(bytes).map_or(0, |(_, len)| len),

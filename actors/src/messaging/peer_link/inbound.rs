@@ -255,5 +255,5 @@ impl AwaitedResponses {
 }
 
 fn is_reachable(core: &Core, peer: &NodeId) -> bool {
-    core.present(peer).is_some() && !core.view.borrow().is_unreachable(peer.name())
+    core.live_member(peer).is_some() && !core.view.borrow().is_unreachable(peer.name())
 }

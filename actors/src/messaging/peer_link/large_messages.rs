@@ -64,7 +64,7 @@ pub(super) async fn send(
     sends_traces: bool,
 ) -> Result<(), StreamError> {
     let core = &stream.local.core;
-    stream.pace = Some(MIN_TRANSFER_RATE);
+    stream.min_rate = Some(MIN_TRANSFER_RATE);
 
     loop {
         let first = tokio::select! {
@@ -108,12 +108,12 @@ fn poll_message(link: &Link, types: &mut SentTypes, waker: &Waker) -> Poll<Optio
 /// Takes the next message. If the queue is empty, `waker` is woken when a message is queued.
 fn take_message(link: &Link, types: &mut SentTypes, waker: &Waker) -> Option<BulkMessage> {
     let mut taken = None;
-    link.next(Carrier::Bulk, waker, |_, number, message| {
+    link.write_queued(Carrier::Bulk, waker, |_, number, message| {
         let mut type_frame = None;
-        types.before(message, |frame| type_frame = Some(encode(|out| frame.write(out))));
+        types.describe_if_needed(message, |frame| type_frame = Some(encode(|out| frame.write(out))));
 
         let payload = message.bytes.to_bytes();
-        taken = Some(BulkMessage { number, kind: message.what, payload, type_frame, trace: message.trace() });
+        taken = Some(BulkMessage { number, kind: message.kind, payload, type_frame, trace: message.trace() });
         // Stop after one message.
         false
     });
@@ -166,13 +166,13 @@ async fn read_acknowledgement(
     types: &SentTypes,
 ) -> Result<(), StreamError> {
     loop {
-        let frame = stream.answer(MAX_SCHEMA + MAX_AROUND).await?;
+        let frame = stream.read_answer(MAX_SCHEMA + MAX_AROUND).await?;
         if let Some(Ok(FlowControl::Pause(kind))) = FlowControl::read(&frame) {
             link.pause_unless_resumed(kind, now());
             continue;
         }
         if let Some(Ok(TypeFrame::Served(name, schema))) = TypeFrame::read(&frame) {
-            link.differs(core, types, name, schema);
+            link.record_served_type(core, types, name, schema);
             continue;
         }
 
@@ -195,7 +195,7 @@ pub(super) async fn serve(
     connection: &InboundConnection,
 ) -> Result<(), StreamError> {
     let max_frame_len = node.core.config.max_message_size.max(MAX_SCHEMA) + MAX_AROUND;
-    stream.pace = Some(MIN_TRANSFER_RATE);
+    stream.min_rate = Some(MIN_TRANSFER_RATE);
 
     while let Some(bytes) = stream.next_frame_unless_preempted(max_frame_len, permit).await? {
         if let Some(Ok(TypeFrame::Sent(name, schema))) = TypeFrame::read(&bytes) {
@@ -238,7 +238,7 @@ async fn receive_message(
     let payload = frame_bytes.slice_ref(frame.payload);
     let handler_receipt = {
         let state = inbound.lock();
-        let bytes = Payload::Own(payload.clone());
+        let bytes = Payload::Owned(payload.clone());
         let message = connection.message(&node.core, &state.answers, &state.paused_kinds, frame, name, bytes);
         message.map(|message| node.local_messaging.deliver(message))
     };
@@ -267,7 +267,7 @@ async fn deliver_broadcast(node: &LinkNode, mut payload: Bytes) -> Result<Receip
         // Without a reply, it is unknown whether a handler received the broadcast.
         Ok(()) => receipt.await.map_err(|_| StreamError::Unserved),
         Err(InboxRefusal::Busy) => {
-            node.core.counters.drop(DropReason::InboxControl);
+            node.core.counters.count_drop(DropReason::InboxControl);
             Ok(Receipt::Busy)
         }
         Err(InboxRefusal::Closed) => Err(StreamError::Unserved),
@@ -281,7 +281,7 @@ fn encode_responses(
     lane: Lane,
 ) -> Result<Vec<Vec<u8>>, StreamError> {
     let mut responses = Vec::new();
-    connection.types.send_differing(|frame| responses.push(encode(|out| frame.write(out))));
+    connection.types.send_mismatches(|frame| responses.push(encode(|out| frame.write(out))));
 
     let kinds_to_pause = inbound.lock().paused_kinds.for_bulk_connection();
     for kind in kinds_to_pause {

@@ -33,7 +33,7 @@ use super::LinkNode;
 use super::buffers::FrameLimits;
 use super::connection::{Connection, Interruption, LinkEnd};
 use crate::context::streams::{FramedStream, StreamError};
-use crate::metrics::up;
+use crate::metrics::increment;
 use crate::network::channel::Channel;
 use crate::runtime::main_user::MainUser;
 use crate::runtime::{Core, thread};
@@ -277,7 +277,7 @@ impl<E: LinkEnd> Borrower<E> {
             return Poll::Pending;
         } else {
             // This is the first poll, which accepts the offer.
-            up(&self.core.counters.links_lent);
+            increment(&self.core.counters.links_lent);
             *place = Place::Lent { is_used: false, borrower: cx.waker().clone() };
         }
         drop(loan);

@@ -124,7 +124,7 @@ impl<'a> Loopback<'a> {
         self.deliver_and_acknowledge(&messages);
 
         // Discard the reports of type mismatches, because this node has already logged both types.
-        self.received_types.send_differing(|_| ());
+        self.received_types.send_mismatches(|_| ());
         self.apply_flow_control(waker);
 
         if !messages.is_empty() || self.link.is_ended() { Poll::Ready(()) } else { Poll::Pending }
@@ -133,8 +133,8 @@ impl<'a> Loopback<'a> {
     #[inline]
     fn take_messages(&self, waker: &Waker) -> Vec<TakenMessage> {
         let mut messages = Vec::new();
-        self.link.next(self.carrier, waker, |lane, number, message| {
-            self.sent_types.borrow_mut().before(message, |type_frame| {
+        self.link.write_queued(self.carrier, waker, |lane, number, message| {
+            self.sent_types.borrow_mut().describe_if_needed(message, |type_frame| {
                 if let TypeFrame::Sent(name, schema) = type_frame {
                     // Cannot fail, because a sender never describes more types than a receiver accepts.
                     let _ = self.received_types.describe(name, schema);
@@ -142,7 +142,7 @@ impl<'a> Loopback<'a> {
             });
 
             let bytes = message.bytes.clone();
-            messages.push(TakenMessage { lane, number, kind: message.what, bytes, trace: message.trace() });
+            messages.push(TakenMessage { lane, number, kind: message.kind, bytes, trace: message.trace() });
             messages.len() < MAX_MESSAGES_PER_TURN
         });
         messages
@@ -185,7 +185,7 @@ impl<'a> Loopback<'a> {
         // Only the handlers of untyped messages keep the bytes.
         let is_untyped = name.kind.is_empty();
         let bytes = if is_untyped {
-            Payload::Own(message.bytes.to_bytes())
+            Payload::Owned(message.bytes.to_bytes())
         } else {
             Payload::Borrowed(&message.bytes)
         };
@@ -243,7 +243,7 @@ impl AnswerSink for LoopbackAnswers {
     fn answer(&self, request_id: u64, result: HandlerResult, _deadline: Option<Instant>) -> Option<u64> {
         result.report_if_unfit(&self.core, &self.link.peer);
         let (kind, bytes) = result.split();
-        self.link.answer(&self.core, unpack_request_id(request_id), kind, bytes);
+        self.link.receive_local_response(&self.core, unpack_request_id(request_id), kind, bytes);
         None
     }
 }

@@ -114,7 +114,7 @@ impl LinkNode {
     /// Starts a link's actor, unless it is already running.
     pub(crate) fn start(self: &Rc<Self>, link: Arc<Link>) {
         let Some(supervisor) = self.local.supervisor.get() else { return };
-        let is_first_start = link.start();
+        let is_first_start = link.mark_started();
         if !is_first_start {
             return;
         }
@@ -164,7 +164,7 @@ impl PeerLink {
 
     fn on_up(&self, carrier: Carrier) {
         let mut connection = self.connection(carrier);
-        if connection.unreachable_since.is_some() && self.link.has_progressed(carrier) {
+        if connection.unreachable_since.is_some() && self.link.take_progress(carrier) {
             connection.unreachable_since = None;
         }
     }
@@ -179,7 +179,7 @@ impl PeerLink {
         connection.redial.failed(established_at, now(), &mut *self.node.local.rng.borrow_mut());
 
         // A running timeout is reset only if the connection delivered a message.
-        if connection.unreachable_since.is_none() || self.link.has_progressed(carrier) {
+        if connection.unreachable_since.is_none() || self.link.take_progress(carrier) {
             connection.unreachable_since = Some(now());
         }
     }
@@ -226,7 +226,7 @@ impl PeerLink {
         }
 
         // The messages are kept if the connection has recently made progress.
-        if self.link.has_progressed(carrier) {
+        if self.link.take_progress(carrier) {
             connection.unreachable_since = None;
             return;
         }
@@ -248,7 +248,7 @@ impl PeerLink {
         if connection.redial.due().is_some_and(|due| now < due) {
             return;
         }
-        let is_new_task = self.link.begin(carrier);
+        let is_new_task = self.link.mark_running(carrier);
         if !is_new_task {
             return;
         }

@@ -22,12 +22,12 @@ use tokio::time::timeout;
 
 use super::buffers::FrameLimits;
 use super::sending::{MAX_WELCOME, SendingEnd};
-use crate::context::streams::{FramedStream, StreamError, count, dial};
+use crate::context::streams::{FramedStream, StreamError, dial, report_failure};
 use crate::messaging::peer_link::{LinkNode, hashicorp, large_messages, lending, loopback};
 use crate::messaging::send_queues::ToLink;
 use crate::messaging::send_queues::peer_queue::Link;
 use crate::messaging::send_queues::types::SentTypes;
-use crate::metrics::up;
+use crate::metrics::increment;
 use crate::network::Connection;
 use crate::public_types::LinkEvent;
 use crate::runtime::{LogLine, log, logs, now};
@@ -49,9 +49,9 @@ struct ConnectionEndGuard {
 
 impl Drop for ConnectionEndGuard {
     fn drop(&mut self) {
-        self.link.down(self.carrier);
+        self.link.record_connection_end(self.carrier);
         if self.established_at.is_some() {
-            up(&self.node.core.counters.links_down);
+            increment(&self.node.core.counters.links_down);
         }
         let ended = ToLink::Ended { carrier: self.carrier, up: self.established_at };
         let _ = self.link.inbox.push_unbounded(ended);
@@ -69,7 +69,7 @@ pub(crate) async fn run(node: Rc<LinkNode>, link: Arc<Link>, carrier: Carrier) {
     };
     let Err(error) = connect_and_transfer(&node, &link, &mut guard).await else { return };
 
-    count(&node.local.core, &error);
+    report_failure(&node.local.core, &error);
     if guard.established_at.is_some() && matches!(error, StreamError::Timeout) {
         // The timeout has already delayed the next dial, so reset the backoff.
         let _ = link.inbox.push_unbounded(ToLink::Alive);
@@ -113,7 +113,7 @@ async fn connect_and_transfer(
     // Limit the number of concurrent dials when many links start together.
     let mut dial_permit = Some(node.dial_permits.acquire().await.map_err(|_| StreamError::Unserved)?);
 
-    let Some(member) = node.core.present(&link.peer) else { return Ok(()) };
+    let Some(member) = node.core.live_member(&link.peer) else { return Ok(()) };
     guard.remote = Some(member.addr);
     let connection = dial_peer(node, member.addr, &mut dial_permit).await?;
     if !node.core.config.wire.has_links() {
@@ -130,7 +130,7 @@ async fn connect_and_transfer(
     let hello_sent_at = now();
     let hello = link.hello(carrier, &node.core);
     stream.write(&[&codec::encode_hello(&hello)]).await?;
-    let response = codec::decode_welcome(&stream.answer(MAX_WELCOME).await?)?;
+    let response = codec::decode_welcome(&stream.read_answer(MAX_WELCOME).await?)?;
     drop(dial_permit);
     let welcome = response.map_err(StreamError::Refused)?;
 
@@ -142,7 +142,7 @@ async fn connect_and_transfer(
     let established_at = now();
     link.welcomed(&node.core, &hello, &welcome, member.addr, established_at)?;
     guard.established_at = Some(established_at);
-    up(&node.core.counters.links_up);
+    increment(&node.core.counters.links_up);
 
     let handshake_duration = established_at - hello_sent_at;
     transfer(node, link, &mut stream, &member, &hello, handshake_duration).await
@@ -166,7 +166,7 @@ async fn dial_peer(
 
 /// Reads the reading of the peer's clock that follows its welcome.
 async fn read_clock(stream: &mut FramedStream<'_>) -> Result<u64, StreamError> {
-    let frame = stream.answer(frames::MAX_AROUND).await?;
+    let frame = stream.read_answer(frames::MAX_AROUND).await?;
     match ClockFrame::read(&frame).transpose()? {
         Some(ClockFrame::Now(reading)) => Ok(reading),
         _ => Err(WireError::Kind.into()),

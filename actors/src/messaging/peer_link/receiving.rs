@@ -97,7 +97,7 @@ impl LinkEnd for ReceivingEnd {
         let mut state = self.inbound.lock();
         if state.check_number(connection, first.lane, first.number)? == Received::Again {
             // This is a replay rather than a retry, because the handshake told the peer which messages had arrived.
-            core.counters.drop(WireError::Replayed);
+            core.counters.count_drop(WireError::Replayed);
             connection.clear_trace();
             frames.advance();
             self.is_ack_urgent = true;
@@ -139,7 +139,7 @@ impl LinkEnd for ReceivingEnd {
         }
 
         // Report the message types that differ from those of the handlers.
-        self.connection.types.send_differing(|frame| frame.write(out.frames()));
+        self.connection.types.send_mismatches(|frame| frame.write(out.frames()));
 
         if let Some(token) = self.pending_pong.take() {
             self.write_pong(token, out);

@@ -117,7 +117,8 @@ impl LinkEnd for SendingEnd {
             }
             Frame::Answer { number, lane, question: request_number, how: kind, payload } => {
                 let request_id = (lane, request_number);
-                self.response_count = self.link.answered(&self.core, number, request_id, kind, payload)?;
+                self.response_count =
+                    self.link.receive_response(&self.core, number, request_id, kind, payload)?;
                 self.idle_since = None;
                 self.responses_ack.add(1, payload.len());
             }
@@ -157,7 +158,9 @@ impl LinkEnd for SendingEnd {
 
     fn on_type_frame(&mut self, frame: TypeFrame<'_>) -> Result<(), StreamError> {
         match frame {
-            TypeFrame::Served(name, served) => self.link.differs(&self.core, &self.types, name, served),
+            TypeFrame::Served(name, served) => {
+                self.link.record_served_type(&self.core, &self.types, name, served);
+            }
             _ => return Err(WireError::Kind.into()),
         }
         Ok(())
@@ -179,7 +182,7 @@ impl LinkEnd for SendingEnd {
         match frame {
             Frame::Ack { .. } if len <= MAX_WELCOME => Ok(true),
             Frame::Answer { lane, question: request_number, .. } => {
-                Ok(self.link.awaits((*lane, *request_number)))
+                Ok(self.link.is_pending((*lane, *request_number)))
             }
             _ => Err(WireError::TooLong.into()),
         }
@@ -262,7 +265,7 @@ impl LinkEnd for SendingEnd {
         }
 
         // The peer may have changed its address or left the cluster.
-        if self.core.present(&self.link.peer).is_none_or(|member| member.addr != self.addr) {
+        if self.core.live_member(&self.link.peer).is_none_or(|member| member.addr != self.addr) {
             return Err(StreamError::Unserved);
         }
 
@@ -314,7 +317,7 @@ impl SendingEnd {
         }
 
         let round_trip = now.saturating_duration_since(ping.sent_at);
-        self.link.measured(round_trip);
+        self.link.record_rtt(round_trip);
         self.stall_watch.note_round_trip(round_trip);
         self.round_trip = Some(round_trip);
     }
@@ -326,9 +329,9 @@ impl SendingEnd {
         let types = &mut self.types;
         let mut name_buffer = [0; MAX_KIND];
 
-        self.link.next(Carrier::Main, cx.waker(), |lane, number, message| {
+        self.link.write_queued(Carrier::Main, cx.waker(), |lane, number, message| {
             // The schema of a new type and the trace context precede their message.
-            types.before(message, |type_frame| type_frame.write(out.frames()));
+            types.describe_if_needed(message, |type_frame| type_frame.write(out.frames()));
             if self.sends_traces
                 && let Some(context) = message.trace()
             {
@@ -337,7 +340,7 @@ impl SendingEnd {
 
             let payload = &message.bytes;
             out.push(payload, |header| {
-                message.what.begin_frame((lane, number), payload.len(), now, clock, &mut name_buffer, header);
+                message.kind.begin_frame((lane, number), payload.len(), now, clock, &mut name_buffer, header);
             });
             !out.is_full()
         })
@@ -354,7 +357,7 @@ impl SendingEnd {
     }
 
     fn write_ping(&mut self, out: &mut WriteBuffer) {
-        let token = self.core.number();
+        let token = self.core.next_id();
         let sent_at = now();
         self.pending_ping = Some(PendingPing { token, sent_at });
         self.last_ping_at = Some(sent_at);

@@ -54,7 +54,7 @@ impl Series<'_> {
         let Some(message) = &mut connection.message(core, answers, paused_kinds, first, name, payload) else {
             // The message is a broadcast, which is valid only on the bulk connection.
             let receipt = Receipt::Undecodable;
-            core.counters.drop(DropReason::Undecodable);
+            core.counters.count_drop(DropReason::Undecodable);
             receiver.settle(first.lane, receipt);
             frames.advance();
             return Some(DeliveredSeries { count: 1, bytes: first.payload.len(), last_receipt: receipt });

@@ -26,7 +26,7 @@ use crate::context::streams::limits::{StreamPermit, StreamUse};
 use crate::context::streams::{FramedStream, StreamError};
 use crate::messaging::peer_link::{LinkNode, large_messages, lending};
 use crate::messaging::send_queues::types::ReceivedTypes;
-use crate::metrics::{DropReason, up};
+use crate::metrics::{DropReason, increment};
 use crate::public_types::{LinkEvent, Sender};
 use crate::runtime::{Core, now};
 use crate::security::mismatch::refused;
@@ -51,7 +51,7 @@ impl OpenConnectionGuard {
         state.closed_at = None;
         drop(state);
 
-        up(&core.counters.links_open);
+        increment(&core.counters.links_open);
         Self { inbound, core }
     }
 }
@@ -82,7 +82,7 @@ pub(crate) async fn serve(
     stream: &mut FramedStream<'_>,
     remote: SocketAddr,
 ) -> Result<(), StreamError> {
-    let hello = codec::decode_hello(&stream.frame(MAX_HELLO).await?)?;
+    let hello = codec::decode_hello(&stream.read_frame(MAX_HELLO).await?)?;
     stream.await_member_faults(remote, &hello.from).await?;
 
     let is_encrypted = stream.key().is_some();
@@ -147,7 +147,7 @@ async fn admit(
 
     let member = await_present_sender(&node.core, hello).await?;
     let is_authenticated =
-        is_encrypted || node.local_messaging.senders.proves(&node.shared, &member, remote.ip()).await;
+        is_encrypted || node.local_messaging.senders.verify(&node.shared, &member, remote.ip()).await;
 
     let key = InboundKey { peer: hello.from.clone(), is_authenticated };
     let inbound = node.inbounds.get_or_create(&node.core, key).ok_or(Refusal::Crowded)?;
@@ -214,7 +214,7 @@ fn begin_connection(core: &Arc<Core>, inbound: &Inbound, hello: &Hello) -> Resul
 fn report_refusal(core: &Core, hello: &Hello, remote: SocketAddr, refusal: Refusal) {
     if refusal == Refusal::Stranger && is_on_probation(core, hello) {
         // Only count the refusal, because the member is reported as flapping, and nothing is wrong with its settings.
-        core.counters.drop(DropReason::refused(&refusal));
+        core.counters.count_drop(DropReason::refused(&refusal));
     } else {
         refused(core, &refusal, &hello.from, remote, None);
     }

@@ -96,10 +96,10 @@ impl Links {
         }
 
         // Do not create a link to a peer that is gone. The caller's own check did not hold this lock.
-        if core.present(peer).is_none() && !is_this_node() {
+        if core.live_member(peer).is_none() && !is_this_node() {
             return Err(SendError::Gone);
         }
-        let link = Arc::new(Link::new(peer.clone(), core.number(), self.budget.clone()));
+        let link = Arc::new(Link::new(peer.clone(), core.next_id(), self.budget.clone()));
         registry.links.insert(peer.clone(), link.clone());
         Ok((link, true))
     }
@@ -155,7 +155,7 @@ impl Links {
             if Some(id) == alive {
                 let _ = link.inbox.push_unbounded(ToLink::Alive);
             } else {
-                link.leave(cause);
+                link.mark_gone(cause);
             }
         }
     }
@@ -200,7 +200,7 @@ impl Links {
         drop(registry);
 
         for link in links.into_values() {
-            link.leave(Cause::Stopped);
+            link.mark_gone(Cause::Stopped);
         }
     }
 

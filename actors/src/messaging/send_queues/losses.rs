@@ -15,7 +15,7 @@ use crate::runtime::{Core, LogLine, Subject, log, logs};
 
 /// Logs an undelivered message of `len` bytes.
 pub(super) fn log_lost(core: &Core, link: &Link, lost: &LostMessage, len: usize, report: &DeliveryReport) {
-    match (lost.what, report) {
+    match (lost.kind, report) {
         (MessageKind::Broadcast, _) => log_lost_broadcast(core, link, lost.reason, len),
         (MessageKind::Tell(handler), DeliveryReport::Log) => {
             log_lost_via_recipient(core, &link.peer, handler.kind, &lost.reason);
@@ -46,7 +46,7 @@ fn log_lost_message(core: &Core, link: &Link, lost: &LostMessage, report: &Deliv
         return;
     }
 
-    let kind = lost.what.handler().kind;
+    let kind = lost.kind.handler().kind;
     if let Some(limit) = describe_limit(link, lost) {
         log_undelivered(core, &link.peer, kind, &limit);
     } else if let DeliveryReport::One(outcome_sender) = report
@@ -85,7 +85,7 @@ pub(crate) fn report_refused(core: &Core, peer: &NodeId, kind: &'static str, err
         SendError::TooLarge { .. } => "max_message_size, or max_ordered_size for the head of an upload",
         _ => return,
     };
-    core.counters.drop(DropReason::NotQueued);
+    core.counters.count_drop(DropReason::NotQueued);
 
     let subject = Subject::Messages(kind, peer.shared_name().clone());
     let line = LogLine::NotQueued.of(subject);
@@ -95,7 +95,7 @@ pub(crate) fn report_refused(core: &Core, peer: &NodeId, kind: &'static str, err
 /// Handles a broadcast that could not be queued for `member`. Counts the failure in the metrics, and
 /// returns the delivery outcome that corresponds to `error`.
 pub(crate) fn not_queued(core: &Core, member: &NodeId, error: &SendError) -> NotSent {
-    core.counters.drop(DropReason::Undelivered);
+    core.counters.count_drop(DropReason::Undelivered);
 
     let cause = match error {
         SendError::TooLarge { .. } => Cause::TooLarge,

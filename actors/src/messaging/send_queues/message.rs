@@ -74,7 +74,7 @@ impl MessageKind {
 
 /// An outgoing message that is queued in a link, together with the destination for its delivery outcome.
 pub(crate) struct OutboundMessage {
-    pub(crate) what: MessageKind,
+    pub(crate) kind: MessageKind,
     /// The function that looks up the message's type. `None` for untyped messages.
     pub(crate) find_type: Option<FindType>,
     pub(crate) bytes: MessageBytes,
@@ -88,9 +88,9 @@ pub(crate) struct OutboundMessage {
 
 impl OutboundMessage {
     #[inline]
-    pub(crate) fn new(what: MessageKind, bytes: MessageBytes, report: DeliveryReport) -> Self {
+    pub(crate) fn new(kind: MessageKind, bytes: MessageBytes, report: DeliveryReport) -> Self {
         Self {
-            what,
+            kind,
             find_type: None,
             bytes,
             report,
@@ -107,10 +107,10 @@ impl OutboundMessage {
     /// Drops the payload, and keeps what is needed to report the outcome.
     #[inline(always)]
     pub(super) fn end(self, lane: Lane, outcome: Result<(), NotSent>) -> EndedMessage {
-        let Self { what, find_type, bytes, report, when_full, paused_since, .. } = self;
+        let Self { kind, find_type, bytes, report, when_full, paused_since, .. } = self;
         let was_paused = paused_since.is_some();
-        let outcome = outcome.map_err(|reason| Box::new(LostMessage { reason, was_paused, what, find_type }));
-        EndedMessage { lane, handler: what.handler(), len: bytes.len(), when_full, report, outcome }
+        let outcome = outcome.map_err(|reason| Box::new(LostMessage { reason, was_paused, kind, find_type }));
+        EndedMessage { lane, handler: kind.handler(), len: bytes.len(), when_full, report, outcome }
     }
 
     /// Ends a message that has not been sent, and never will be.
@@ -134,7 +134,7 @@ pub(super) struct EndedMessage {
 pub(super) struct LostMessage {
     pub(super) reason: NotSent,
     pub(super) was_paused: bool,
-    pub(super) what: MessageKind,
+    pub(super) kind: MessageKind,
     pub(super) find_type: Option<FindType>,
 }
 

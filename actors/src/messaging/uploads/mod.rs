@@ -34,7 +34,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Counts and logs an upload that is refused because the node has too many uploads.
 pub(crate) fn report_too_many(core: &Core) {
-    core.counters.drop(DropReason::TooManyStreams);
+    core.counters.count_drop(DropReason::TooManyStreams);
     let max = core.config.max_streams;
     log!(
         core,

@@ -31,7 +31,7 @@ impl UploadPace {
         if self.bytes_in_burst >= BURST_BYTES {
             self.bytes_in_burst = 0;
             let previous_count = self.small_messages;
-            self.small_messages = core.counters.small();
+            self.small_messages = core.counters.non_bulk_messages();
             if self.small_messages != previous_count {
                 sleep(THROTTLE_DELAY).await;
                 return;

@@ -71,7 +71,7 @@ pub(crate) async fn serve(
     from: SocketAddr,
 ) -> Result<(), StreamError> {
     let (piece_sender, piece_receiver) = mpsc::channel(MAX_BUFFERED_CHUNKS);
-    let body = Body { pieces: piece_receiver, over: false };
+    let body = Body { pieces: piece_receiver, has_ended: false };
     let accepted = accept(node, permit, stream, from, body).await?;
 
     let receipt = match accepted {
@@ -81,7 +81,7 @@ pub(crate) async fn serve(
     stream.write(&[&[codec::encode_receipt(receipt)]]).await?;
     let Ok(mut upload) = accepted else { return Ok(()) };
 
-    stream.limit = IDLE_TIMEOUT;
+    stream.timeout = IDLE_TIMEOUT;
     let response = receive_until_answered(&node.core, stream, piece_sender, &mut upload).await?;
 
     response.report_if_unfit(&node.core, &upload.sender);
@@ -98,7 +98,7 @@ async fn accept(
     from: SocketAddr,
     body: Body,
 ) -> Result<Result<AcceptedUpload, Receipt>, StreamError> {
-    let frame = stream.frame(MAX_PREFIX_LEN + node.core.config.max_ordered_size).await?;
+    let frame = stream.read_frame(MAX_PREFIX_LEN + node.core.config.max_ordered_size).await?;
     let (address, address_len) = codec::decode_address(&frame)?;
     let PayloadAddress::Direct { from: sender, to: recipient } = address else {
         return Err(WireError::Kind.into());
@@ -106,11 +106,11 @@ async fn accept(
     stream.await_member_faults(from, &sender).await?;
 
     let head = Head::decode(&frame[address_len..])?;
-    let schema = if head.has_schema { Some(stream.frame(MAX_SCHEMA).await?) } else { None };
+    let schema = if head.has_schema { Some(stream.read_frame(MAX_SCHEMA).await?) } else { None };
 
     let is_encrypted = stream.key().is_some();
-    let is_verified = match node.core.present(&sender) {
-        Some(member) => is_encrypted || node.senders.proves(&node.shared, &member, from.ip()).await,
+    let is_verified = match node.core.live_member(&sender) {
+        Some(member) => is_encrypted || node.senders.verify(&node.shared, &member, from.ip()).await,
         None => false,
     };
     if node.core.view.borrow().local().id != recipient {
@@ -153,7 +153,7 @@ async fn receive_until_answered(
             response = &mut upload.response => return Ok(response.unwrap_or(HandlerResult::HandlerGone)),
             () = &mut keepalive => {
                 // A quiet source and a lost host look the same on this connection, so check the membership.
-                if core.present(&upload.sender).is_none() {
+                if core.live_member(&upload.sender).is_none() {
                     return Err(StreamError::Timeout);
                 }
                 stream.write(&[]).await?;

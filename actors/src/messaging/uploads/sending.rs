@@ -19,7 +19,7 @@ use super::pace::UploadPace;
 use super::{HAS_SCHEMA, IDLE_TIMEOUT};
 use crate::context::actor_messages::OutboundUpload;
 use crate::context::streams::limits::StreamPermit;
-use crate::context::streams::{FramedStream, StreamError, count, dial};
+use crate::context::streams::{FramedStream, StreamError, dial, report_failure};
 use crate::messaging::answers;
 use crate::messaging::local::MessagingLocal;
 use crate::metrics::DropReason;
@@ -48,7 +48,7 @@ pub(crate) async fn send(node: Rc<MessagingLocal>, permit: StreamPermit, mut upl
     let head = Head {
         recipient: &upload.to,
         handler: upload.handler,
-        message_type: &upload.of,
+        message_type: &upload.message_type,
         message: &upload.head,
     };
     let mut may_have_arrived = false;
@@ -60,7 +60,7 @@ pub(crate) async fn send(node: Rc<MessagingLocal>, permit: StreamPermit, mut upl
         transferred = transfer(&node, &head, &mut upload.pieces, &mut may_have_arrived) => match transferred {
             Ok(result) => Ok(result),
             Err(failure) => {
-                count(&node.core, &failure);
+                report_failure(&node.core, &failure);
                 Err(Cause::LinkLost)
             }
         },
@@ -72,7 +72,7 @@ pub(crate) async fn send(node: Rc<MessagingLocal>, permit: StreamPermit, mut upl
         Err(cause) => Err(never_sent(cause)),
     };
     if matches!(result, Err(AskError::NotSent(_))) {
-        node.core.counters.drop(DropReason::Undelivered);
+        node.core.counters.count_drop(DropReason::Undelivered);
     }
     let _ = upload.reply.send(result);
     drop(permit);
@@ -81,7 +81,7 @@ pub(crate) async fn send(node: Rc<MessagingLocal>, permit: StreamPermit, mut upl
 /// Waits until `peer` is no longer a member, or this node has stopped.
 async fn wait_until_gone(core: &Core, peer: &NodeId) {
     let mut views = core.view.follow();
-    while core.present(peer).is_some() {
+    while core.live_member(peer).is_some() {
         if views.changed().await.is_err() {
             return;
         }
@@ -99,7 +99,9 @@ async fn transfer(
     pieces: &mut mpsc::Receiver<BodyPiece>,
     may_have_arrived: &mut bool,
 ) -> Result<Result<Bytes, AskError>, StreamError> {
-    let Some(member) = node.core.present(head.recipient) else { return Ok(Err(never_sent(Cause::PeerDead))) };
+    let Some(member) = node.core.live_member(head.recipient) else {
+        return Ok(Err(never_sent(Cause::PeerDead)));
+    };
     let link = match node.messaging.link_to(head.recipient) {
         Ok(link) => link,
         Err(error) => return Ok(Err(AskError::Send(error))),
@@ -112,7 +114,7 @@ async fn transfer(
 
     *may_have_arrived = true;
     send_head(node, &mut stream, &member, head).await?;
-    let receipt_frame = stream.answer(RECEIPT_LEN).await?;
+    let receipt_frame = stream.read_answer(RECEIPT_LEN).await?;
     drop(handshake_permit);
 
     let receipt_byte = *receipt_frame.first().ok_or(WireError::Truncated)?;
@@ -173,7 +175,7 @@ async fn send_body(
     stream: &mut FramedStream<'_>,
     pieces: &mut mpsc::Receiver<BodyPiece>,
 ) -> Result<Bytes, StreamError> {
-    stream.limit = IDLE_TIMEOUT;
+    stream.timeout = IDLE_TIMEOUT;
     let max_response_len = ANSWER_KIND_LEN + core.config.max_message_size;
     let mut pace = UploadPace::default();
     let mut wants_pieces = true;

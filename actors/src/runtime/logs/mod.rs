@@ -85,7 +85,7 @@ struct PlainLine {
 
 log_lines! {
     Change INFO "membership changes"
-    FormerRun DEBUG "packets addressed to a previous instance of this node"
+    PreviousInstance DEBUG "packets addressed to a previous instance of this node"
     NotDecrypted INFO "packets that could not be decrypted shortly after startup"
     Suspected INFO "suspicions of this node (refuted)"
     DeclaredDead WARN "reports that this node is dead (refuted)"
@@ -130,7 +130,7 @@ log_lines! {
     RecipientLost WARN "lost messages to remote Recipients"
     MessageLost WARN "undelivered messages"
     NotQueued WARN "messages refused by a send queue"
-    Unread WARN "messages that a peer could not decode"
+    PeerCannotDecode WARN "messages that a peer could not decode"
     TypesDiffer WARN "incompatible message types"
     TypesChanged WARN "message types whose version differs on a peer"
     Unanswered WARN "callbacks that the application did not answer"
@@ -163,7 +163,7 @@ log_lines! {
     LastMember INFO "leaves of all peers"
     LeftAlone WARN "losses of all peers"
     Found INFO "reconnections to missing members"
-    NotKept WARN "failed writes of the rejoin file"
+    RejoinFileNotSaved WARN "failed writes of the rejoin file"
     SnapshotSlow WARN "slow writes of the rejoin file"
     UdpFallback WARN "fallbacks from UDP to TCP"
     UdpRestored INFO "returns from TCP to UDP"
@@ -174,7 +174,7 @@ log_lines! {
     UnverifiedSender WARN "messages from an unverified address for a member"
     Stalled WARN "stalled handlers"
     ThreadStalled WARN "stalls of the node's thread"
-    Order INFO "key, label and encryption commands"
+    SecurityCommand INFO "key, label and encryption commands"
     AllRestarted ERROR "restarts of all actors"
     Address INFO "changes of this node's advertised address"
     Unreachable WARN "reports that this node is unreachable"
@@ -214,7 +214,7 @@ impl LogLine {
         match self {
             Self::Change => MAX_CHANGE_LINES,
             // Commands require the key, so unknown senders cannot trigger these lines.
-            Self::Order => MAX_COMMAND_LINES,
+            Self::SecurityCommand => MAX_COMMAND_LINES,
             _ => 1,
         }
     }
@@ -324,7 +324,7 @@ impl Logs {
     }
 
     /// Returns the total number of log lines that the rate limit has suppressed.
-    pub(crate) fn left_out(&self) -> u64 {
+    pub(crate) fn suppressed(&self) -> u64 {
         self.suppressed_total.load(Relaxed)
     }
 

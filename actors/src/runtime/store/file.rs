@@ -39,7 +39,7 @@ impl FileStore {
     }
 
     /// Returns whether users other than the owner have access to the file.
-    pub(crate) fn is_open(&self) -> bool {
+    pub(crate) fn is_accessible_to_others(&self) -> bool {
         #[cfg(unix)]
         {
             use std::os::unix::fs::PermissionsExt;

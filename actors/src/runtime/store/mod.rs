@@ -99,7 +99,7 @@ pub trait Store: Send + 'static {
 }
 
 /// A store as it was passed to the builder. [`RunningStore::start`] makes it usable.
-pub(crate) enum StorePlace {
+pub(crate) enum ConfiguredStore {
     /// A store whose methods may block, and which therefore gets a thread.
     Thread {
         thread_name: &'static str,
@@ -111,7 +111,7 @@ pub(crate) enum StorePlace {
     Memory(MemoryStore),
 }
 
-impl StorePlace {
+impl ConfiguredStore {
     pub(crate) fn new<S: Store>(store: S) -> Self {
         Self::Thread { thread_name: "rejoin file", place: store.place(), store: Box::new(store) }
     }

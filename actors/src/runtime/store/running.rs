@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use tokio::time::timeout;
 
-use super::{Store, StorePlace};
+use super::{ConfiguredStore, Store};
 use crate::runtime::ThreadError;
 use crate::runtime::user_thread::UserThread;
 
@@ -24,14 +24,14 @@ enum Access {
 
 impl RunningStore {
     /// Starts the store's thread, unless the store is in memory.
-    pub(crate) fn start(place: StorePlace) -> io::Result<Self> {
+    pub(crate) fn start(place: ConfiguredStore) -> io::Result<Self> {
         match place {
-            StorePlace::Thread { thread_name, place, store } => {
+            ConfiguredStore::Thread { thread_name, place, store } => {
                 let thread = UserThread::start(thread_name, store)?;
                 Ok(Self { place, access: Access::Thread(thread) })
             }
             #[cfg(feature = "testing")]
-            StorePlace::Memory(store) => {
+            ConfiguredStore::Memory(store) => {
                 Ok(Self { place: "memory".to_owned(), access: Access::Memory(store) })
             }
         }

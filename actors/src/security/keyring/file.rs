@@ -39,7 +39,7 @@ impl KeyringFile {
         match self {
             Self::Disk(file) => Self::Disk(file.with_suffix(".replaced")),
             #[cfg(feature = "testing")]
-            Self::Memory(store) => Self::Memory(store.second()),
+            Self::Memory(store) => Self::Memory(store.companion()),
         }
     }
 
@@ -60,7 +60,7 @@ impl KeyringFile {
     /// Returns true if other users on this host can read the file.
     fn is_readable_by_others(&self) -> bool {
         match self {
-            Self::Disk(file) => file.is_open(),
+            Self::Disk(file) => file.is_accessible_to_others(),
             #[cfg(feature = "testing")]
             Self::Memory(_) => false,
         }
@@ -214,7 +214,7 @@ mod tests {
         let configured = Key::from_bytes(&[1; 32]).unwrap();
         let fallback_keys = || {
             let ring = Keyring::new(configured.clone());
-            load_or_create(KeyringFile::new(path.clone()), Some(ring), "a").unwrap().others()
+            load_or_create(KeyringFile::new(path.clone()), Some(ring), "a").unwrap().fallback_keys()
         };
         assert_eq!(fallback_keys(), std::slice::from_ref(&configured));
         // The id of the configured key.

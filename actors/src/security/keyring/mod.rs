@@ -149,7 +149,7 @@ impl Keyring {
     ///
     /// The fallback keys are the configured key and the keyring's non-primary keys. One of these keys may
     /// work if this node missed the end of a key rotation. Keys that a rotation has replaced are excluded.
-    pub(crate) fn others(&self) -> Vec<Key> {
+    pub(crate) fn fallback_keys(&self) -> Vec<Key> {
         let configured_key = lock(&self.state().configured).clone();
         let installed_keys = self.list();
         let replaced_ids = lock(&self.state().replaced).clone();

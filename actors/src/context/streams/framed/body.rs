@@ -141,9 +141,9 @@ impl FramedStream<'_> {
 
     /// Returns the timeout for a frame of `len` bytes.
     fn timeout_for(&self, len: usize) -> Duration {
-        let Some(bytes_per_second) = self.pace else { return self.limit };
+        let Some(bytes_per_second) = self.min_rate else { return self.timeout };
         let seconds = len as u64 / u64::from(bytes_per_second.max(1));
-        self.limit.max(Duration::from_secs(seconds))
+        self.timeout.max(Duration::from_secs(seconds))
     }
 
     /// Reads the body of a frame whose length prefix has been read.

@@ -25,7 +25,7 @@ use tokio::time::{Instant, timeout};
 use super::body::plain_prefix;
 use super::{FramedStream, HandshakeBytes, StreamError, unless_preempted};
 use crate::context::streams::limits::StreamPermit;
-use crate::metrics::up;
+use crate::metrics::increment;
 
 /// Divisor that shortens a stream's timeout while this node is telling the peer that the stream was rejected.
 const REFUSAL_TIMEOUT_DIVISOR: u32 = 10;
@@ -82,10 +82,10 @@ impl FramedStream<'_> {
             StreamPreamble::Sealed(head, opening) => {
                 let header = PacketHeader::of(&head)?;
                 self.label = SmallVec::from_slice(header.label);
-                Self::within(self.limit, self.channel.write_all(&head)).await?;
+                Self::within(self.timeout, self.channel.write_all(&head)).await?;
                 self.count_sent(head.len());
 
-                let response = self.answer(KeyShare::LEN).await?;
+                let response = self.read_answer(KeyShare::LEN).await?;
                 let share_bytes = response.first_chunk().ok_or(WireError::Truncated)?;
                 self.start_encryption(opening, KeyShare::read(*share_bytes), StreamEnd::Dialled)?;
                 self.unsent_handshake.push(kind.byte());
@@ -121,8 +121,8 @@ impl FramedStream<'_> {
     ///
     /// The whole handshake must complete within the stream's timeout. If other streams are waiting to be
     /// accepted, a peer that sends nothing is disconnected sooner.
-    pub(crate) async fn kind(&mut self, permit: &StreamPermit) -> Result<StreamKind, StreamError> {
-        let kind = match unless_preempted(self.limit, permit, self.accept()).await {
+    pub(crate) async fn read_kind(&mut self, permit: &StreamPermit) -> Result<StreamKind, StreamError> {
+        let kind = match unless_preempted(self.timeout, permit, self.accept()).await {
             Some(result) => result?,
             None => return Err(StreamError::Timeout),
         };
@@ -137,7 +137,7 @@ impl FramedStream<'_> {
             return Ok(StreamKind::User);
         }
 
-        let deadline = Instant::now() + self.limit;
+        let deadline = Instant::now() + self.timeout;
         let mut header_bytes = HandshakeBytes::new();
         self.read_header(&mut header_bytes, deadline).await?;
         let header = PacketHeader::of(&header_bytes)?;
@@ -192,7 +192,7 @@ impl FramedStream<'_> {
         let run = self.local.run();
         let share = self.local.codec().seals().half(run);
         let response = [plain_prefix(KeyShare::LEN).as_slice(), &share.to_bytes()].concat();
-        Self::within(self.limit, self.channel.write_all(&response)).await?;
+        Self::within(self.timeout, self.channel.write_all(&response)).await?;
         self.count_sent(response.len());
 
         self.start_encryption(opening, share, StreamEnd::Accepted)
@@ -206,7 +206,7 @@ impl FramedStream<'_> {
     /// Counts an unencrypted stream, if this node has a key but does not require encryption.
     pub(super) fn count_unencrypted(&self) {
         if self.local.codec().is_open() {
-            up(&self.local.core.counters.streams_unsealed);
+            increment(&self.local.core.counters.streams_unsealed);
         }
     }
 
@@ -228,7 +228,7 @@ impl FramedStream<'_> {
     pub(crate) async fn refuse(&mut self, message: &[u8]) {
         // Answer in plaintext, because there is no shared key.
         self.channel.stop_encryption();
-        let limit = self.limit / REFUSAL_TIMEOUT_DIVISOR;
+        let limit = self.timeout / REFUSAL_TIMEOUT_DIVISOR;
         let _ = timeout(limit, self.send_refusal(message)).await;
     }
 

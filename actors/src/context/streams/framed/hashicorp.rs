@@ -45,7 +45,7 @@ impl FramedStream<'_> {
     /// Reads and checks the label of an accepted stream. The stream starts either with the byte [`LABEL`], a
     /// length byte and the label, or directly with a message.
     pub(super) async fn read_label(&mut self) -> Result<(), StreamError> {
-        let deadline = Instant::now() + self.limit;
+        let deadline = Instant::now() + self.timeout;
         let mut head = HandshakeBytes::new();
         self.read_handshake_bytes(1, &mut head, deadline).await?;
 
@@ -107,7 +107,7 @@ impl FramedStream<'_> {
         buffer: &mut Vec<u8>,
         max_size: usize,
     ) -> Result<usize, StreamError> {
-        let deadline = Instant::now() + self.limit;
+        let deadline = Instant::now() + self.timeout;
         self.release_memory();
 
         let mut extent = Extent::default();

@@ -56,9 +56,9 @@ pub(crate) struct FramedStream<'a> {
     pub(crate) local: &'a NodeLocal,
     channel: Channel,
     /// The timeout for each phase of the stream, such as the handshake or the transfer of one frame.
-    pub(crate) limit: Duration,
-    /// Minimum transfer rate, in bytes per second. If set, a large frame may take longer than `limit`.
-    pub(crate) pace: Option<u32>,
+    pub(crate) timeout: Duration,
+    /// Minimum transfer rate, in bytes per second. If set, a large frame may take longer than `timeout`.
+    pub(crate) min_rate: Option<u32>,
     /// Handshake bytes that are written together with the first frame.
     unsent_handshake: SmallVec<[u8; 16]>,
     /// Number of bytes that were read from the peer during the handshake.
@@ -72,7 +72,7 @@ pub(crate) struct FramedStream<'a> {
     /// node opened.
     label: HandshakeBytes,
     /// Whether the peer closed the stream in the middle of a frame.
-    pub(crate) ended: bool,
+    pub(crate) is_truncated: bool,
     /// The first byte of the next message, if that byte has already been read. Used only with HashiCorp's
     /// protocol.
     peeked_bytes: Vec<u8>,
@@ -93,14 +93,14 @@ impl<'a> FramedStream<'a> {
         Self {
             local,
             channel: Channel::new(connection),
-            limit: local.core.config.tcp_timeout,
-            pace: None,
+            timeout: local.core.config.tcp_timeout,
+            min_rate: None,
             unsent_handshake: SmallVec::new(),
             handshake_bytes_read: 0,
             key: None,
             explicit_encryption: None,
             label: SmallVec::new(),
-            ended: false,
+            is_truncated: false,
             peeked_bytes: Vec::new(),
             peeked_message: None,
             shared_reservation: None,
@@ -124,14 +124,18 @@ impl<'a> FramedStream<'a> {
 
     /// Tells the test fault injector which peer this stream belongs to. Then waits until no injected fault
     /// blocks that peer. `remote` is the stream's remote address, and `advertised` is the peer's own address.
-    pub(crate) async fn met(&self, remote: SocketAddr, advertised: SocketAddr) -> Result<(), StreamError> {
-        timeout(self.limit, self.local.shared.pass_injected_faults(remote, advertised))
+    pub(crate) async fn await_faults(
+        &self,
+        remote: SocketAddr,
+        advertised: SocketAddr,
+    ) -> Result<(), StreamError> {
+        timeout(self.timeout, self.local.shared.pass_injected_faults(remote, advertised))
             .await
             .map_err(|_| StreamError::Timeout)
     }
 
     /// Waits until no injected test fault blocks the member `id`. If that member is known, this calls
-    /// [`met`](Self::met) with the member's address.
+    /// [`await_faults`](Self::await_faults) with the member's address.
     pub(crate) async fn await_member_faults(
         &self,
         remote: SocketAddr,
@@ -139,7 +143,7 @@ impl<'a> FramedStream<'a> {
     ) -> Result<(), StreamError> {
         let advertised = self.local.core.view.borrow().get(id.name()).map(|member| member.addr);
         match advertised {
-            Some(advertised) => self.met(remote, advertised).await,
+            Some(advertised) => self.await_faults(remote, advertised).await,
             None => Ok(()),
         }
     }
@@ -175,12 +179,12 @@ impl<'a> FramedStream<'a> {
     /// Returns whether the peer closed the stream without sending anything. This happens when `nc -z`, a load
     /// balancer or another node checks whether the port is open.
     pub(crate) fn was_port_check(&self) -> bool {
-        self.ended && self.handshake_bytes_read == 0 && !self.is_hashicorp()
+        self.is_truncated && self.handshake_bytes_read == 0 && !self.is_hashicorp()
     }
 
     /// Shuts down the write half of the stream.
     pub(crate) async fn end(&mut self) -> Result<(), StreamError> {
-        Self::within(self.limit, self.channel.shutdown()).await
+        Self::within(self.timeout, self.channel.shutdown()).await
     }
 
     /// Runs one I/O phase with a timeout.
@@ -193,7 +197,7 @@ impl<'a> FramedStream<'a> {
     }
 
     /// Reads the next frame, whose body may have at most `max_size` bytes.
-    pub(crate) async fn frame(&mut self, max_size: usize) -> Result<Bytes, StreamError> {
+    pub(crate) async fn read_frame(&mut self, max_size: usize) -> Result<Bytes, StreamError> {
         if self.is_hashicorp() {
             return self.read_hashicorp(max_size).await;
         }
@@ -211,11 +215,11 @@ impl<'a> FramedStream<'a> {
         permit: &StreamPermit,
     ) -> Result<Option<Bytes>, StreamError> {
         self.release_memory();
-        let deadline = Instant::now() + self.limit;
+        let deadline = Instant::now() + self.timeout;
 
         let mut first_byte = [0];
-        let reading = Self::within(self.limit, self.channel.read(&mut first_byte));
-        let bytes_read = match unless_preempted(self.limit, permit, reading).await {
+        let reading = Self::within(self.timeout, self.channel.read(&mut first_byte));
+        let bytes_read = match unless_preempted(self.timeout, permit, reading).await {
             Some(result) => result?,
             None => return Ok(None),
         };
@@ -241,7 +245,7 @@ impl<'a> FramedStream<'a> {
     }
 
     /// Reads the peer's reply on a stream that this node opened.
-    pub(crate) async fn answer(&mut self, max_size: usize) -> Result<Bytes, StreamError> {
+    pub(crate) async fn read_answer(&mut self, max_size: usize) -> Result<Bytes, StreamError> {
         if self.is_hashicorp() {
             return self.read_hashicorp(max_size).await;
         }
@@ -256,7 +260,7 @@ impl<'a> FramedStream<'a> {
         max_size: usize,
     ) -> Result<Bytes, StreamError> {
         let mut prefix = [first_byte, 0, 0, 0];
-        self.read_exact(&mut prefix[1..], Instant::now() + self.limit).await?;
+        self.read_exact(&mut prefix[1..], Instant::now() + self.timeout).await?;
         self.read_answer_body(prefix, max_size).await
     }
 
@@ -272,7 +276,7 @@ impl<'a> FramedStream<'a> {
         }
         if prefix == REFUSED {
             let mut reason = [0];
-            self.read_exact(&mut reason, Instant::now() + self.limit).await?;
+            self.read_exact(&mut reason, Instant::now() + self.timeout).await?;
             let rejection = StreamRejection::read(reason[0])?;
             return Err(StreamError::refused(rejection));
         }
@@ -291,9 +295,9 @@ impl<'a> FramedStream<'a> {
 
     /// Reads the length prefix of the next frame. Returns `None` if the peer has closed the stream.
     async fn read_prefix(&mut self) -> Result<Option<LengthPrefix>, StreamError> {
-        let deadline = Instant::now() + self.limit;
+        let deadline = Instant::now() + self.timeout;
         let mut prefix = [0; 4];
-        let bytes_read = Self::within(self.limit, self.channel.read(&mut prefix)).await?;
+        let bytes_read = Self::within(self.timeout, self.channel.read(&mut prefix)).await?;
         if bytes_read == 0 {
             return Ok(None);
         }
@@ -314,7 +318,7 @@ impl<'a> FramedStream<'a> {
     /// reports truncated input.
     pub(crate) fn map_read_error(&mut self, error: io::Error) -> StreamError {
         if error.kind() == io::ErrorKind::UnexpectedEof {
-            self.ended = true;
+            self.is_truncated = true;
             WireError::Truncated.into()
         } else {
             error.into()

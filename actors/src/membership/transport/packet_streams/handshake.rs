@@ -17,7 +17,7 @@ use crate::context::packet_streams::{PacketStream, Purpose, Remote};
 use crate::context::streams::limits::{StreamPermit, StreamUse};
 use crate::context::streams::{FramedStream, MAX_PING, StreamError};
 use crate::membership::transport::TransportNode;
-use crate::metrics::{DropReason, up};
+use crate::metrics::{DropReason, increment};
 use crate::runtime::{LogLine, log};
 
 /// Timeout for connecting, in probe intervals. It is short because TCP retries less and less often, so that a
@@ -49,7 +49,7 @@ pub(super) async fn dial<'a>(
         let _ = source_sender.send(source_addr);
     });
     let dialling = node.local.endpoint.dial_and_report_source(stream.addr, report_source);
-    up(&node.core.counters.streams_dialled);
+    increment(&node.core.counters.streams_dialled);
 
     let socket = FramedStream::within(connect_timeout(&node.core.config), dialling).await?;
     let mut connection = FramedStream::new(&node.local, socket);
@@ -61,7 +61,7 @@ pub(super) async fn dial<'a>(
     greeting.source = source_receiver.try_recv().ok().map(canonical);
     connection.write(&[&greeting.encode()]).await?;
 
-    let reply = Greeting::decode(&connection.answer(MAX_PING).await?)?;
+    let reply = Greeting::decode(&connection.read_answer(MAX_PING).await?)?;
     stream.set_remote(Remote { id: reply.from, is_proxied: reply.is_proxied }, reply.lacks_udp);
     Ok(connection)
 }
@@ -77,11 +77,11 @@ pub(super) async fn accept(
 ) -> Result<Option<Rc<PacketStream>>, StreamError> {
     let greeting = Greeting::decode(greeting)?;
     // This waits while a test has injected a fault for the peer.
-    connection.met(from, greeting.addr).await?;
+    connection.await_faults(from, greeting.addr).await?;
 
     let has_room = permit.promote(StreamUse::Packets);
     if !has_room {
-        node.core.counters.drop(DropReason::TooManyPacketStreams);
+        node.core.counters.count_drop(DropReason::TooManyPacketStreams);
         log!(node.core, LogLine::TooManyStreams, warn, %from, "stream refused: too many packet streams are open");
         return Ok(None);
     }
@@ -94,7 +94,7 @@ pub(super) async fn accept(
     // Without encryption, only the source address identifies the dialler. If it does not match, the packets
     // count as coming from that source, exactly as datagrams would.
     let is_verified =
-        connection.key().is_some() || node.local_messaging.senders.speaks_for(greeting.addr, from.ip());
+        connection.key().is_some() || node.local_messaging.senders.is_source_of(greeting.addr, from.ip());
     let addr = if is_verified { greeting.addr } else { from };
     let lacks_udp = greeting.lacks_udp || !is_verified;
 

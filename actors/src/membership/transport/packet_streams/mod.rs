@@ -28,8 +28,8 @@ use super::TransportNode;
 use crate::context::actor_messages::{ClosedStream, ToDetector};
 use crate::context::packet_streams::{PacketStream, Remote};
 use crate::context::streams::limits::StreamPermit;
-use crate::context::streams::{FramedStream, StreamError, count};
-use crate::metrics::{DropReason, up};
+use crate::context::streams::{FramedStream, StreamError, report_failure};
+use crate::metrics::{DropReason, increment};
 use crate::network::fault::{TlsFault, TlsFaultKind};
 use crate::runtime::{LogLine, Subject, log, now};
 
@@ -156,9 +156,9 @@ impl<'a> StreamTask<'a> {
         let node = self.node;
         let Some(remote) = self.stream.remote() else { return };
         self.received_keepalive.set(Instant::now());
-        up(&node.core.counters.packet_streams);
+        increment(&node.core.counters.packet_streams);
         if remote.is_proxied {
-            up(&node.core.counters.proxied_streams);
+            increment(&node.core.counters.proxied_streams);
         }
 
         // A stream is revoked when its key is removed. An abrupt end would look like a crash during every key
@@ -167,7 +167,7 @@ impl<'a> StreamTask<'a> {
         let revocation = std::mem::take(&mut connection.channel().revocation);
         let close_when_revoked = async {
             let reason = revocation.await;
-            count(&node.core, &reason.into());
+            report_failure(&node.core, &reason.into());
             self.begin_close();
             sleep(REVOKED_GOODBYE_TIMEOUT).await;
         };
@@ -187,7 +187,7 @@ impl<'a> StreamTask<'a> {
         // The route depends on this stream, so it must be read before the stream is removed.
         let route = node.local.route(self.stream.addr);
         let was_in_use = node.local.packet_streams.borrow_mut().remove(&self.stream);
-        let Some(member) = node.core.present(&remote.id) else { return };
+        let Some(member) = node.core.live_member(&remote.id) else { return };
         if !was_in_use || member.addr != self.stream.addr {
             return;
         }
@@ -331,7 +331,7 @@ impl<'a> StreamTask<'a> {
     fn resume_datagrams(&self, deferred_run: Option<u64>) {
         if let Some(run) = deferred_run {
             // A pause until now replaces the current pause.
-            self.node.shared.datagrams.hold(self.stream.addr, run, now());
+            self.node.shared.datagrams.pause(self.stream.addr, run, now());
             self.node.shared.mailboxes.transport.nudge();
         }
     }
@@ -354,7 +354,7 @@ impl Drop for StreamTask<'_> {
         let packets = unsent.packets + self.packets_being_written.get();
         if packets > 0 {
             let addr = self.stream.addr;
-            node.core.counters.drop_many(DropReason::PacketStreamLost, packets);
+            node.core.counters.count_drops(DropReason::PacketStreamLost, packets);
             log!(
                 node.core, LogLine::PacketStreamLost.of(Subject::At(addr)), debug, %addr, packets,
                 "packets dropped: their stream has ended"

@@ -25,7 +25,7 @@ use crate::runtime::now;
 /// The peer passes the check if this node knew the peer before the restart. It also passes if this node knew
 /// any live member that the peer lists.
 pub(super) async fn is_of_former_cluster(joining: &JoiningNode, peer_state: &State) -> bool {
-    let Some(former_members) = joining.last_run.get() else { return false };
+    let Some(former_members) = joining.members_before_restart.get() else { return false };
     if former_members.contains(peer_state.header.from.name()) {
         return true;
     }
@@ -52,7 +52,7 @@ pub(super) async fn admit(
     peer_state: &State,
     addr: SocketAddr,
 ) -> Result<bool, Refusal> {
-    let has_admission_control = node.membership.gated;
+    let has_admission_control = node.membership.has_admission_control;
     if !has_admission_control {
         return Ok(false);
     }

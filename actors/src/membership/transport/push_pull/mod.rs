@@ -40,16 +40,16 @@ use self::admission::{admit, is_of_former_cluster, to_member};
 pub(crate) use self::serving::{Joiner, serve};
 use crate::context::actor_messages::{JoinFailure, PushPull, ToDelegates, ToState};
 use crate::context::streams::limits::StreamPermit;
-use crate::context::streams::{FramedStream, StreamError, count};
+use crate::context::streams::{FramedStream, StreamError, report_failure};
 use crate::joining::advertise::route;
 use crate::membership::transport::TransportNode;
 use crate::membership::transport::join_check::JoinCheck;
 use crate::membership::transport::other_keys;
-use crate::metrics::{DropReason, up};
+use crate::metrics::{DropReason, increment};
 use crate::network::fault::{TlsFault, TlsFaultKind};
 use crate::public_types::JoinError;
 use crate::runtime::{Core, InboxRefusal, LogLine, Subject, log, now};
-use crate::security::mismatch::{labelled, refused};
+use crate::security::mismatch::{describe_label, refused};
 
 /// Number of member records that are read before yielding to other tasks.
 const READ_PER_TURN: usize = 1024;
@@ -76,7 +76,7 @@ pub(super) async fn run(
 ) -> Result<(NodeId, Option<JoinCheck<'_>>), JoinFailure> {
     let is_join = is_join(reason);
     let start = Instant::now();
-    up(&node.core.counters.states_dialled);
+    increment(&node.core.counters.states_dialled);
     let mut stream = node.connect(addr).await.map_err(|failure| dial_error(&node.core, addr, failure))?;
 
     // Choose the advertised address only after connecting, so that an unreachable seed has no influence.
@@ -141,7 +141,7 @@ fn is_join(reason: PushPull) -> bool {
 
 /// Returns whether this node must confirm the join after the peer has replied.
 fn is_tentative(node: &TransportNode, reason: PushPull) -> bool {
-    let has_admission_control = node.membership.gated;
+    let has_admission_control = node.membership.has_admission_control;
     let may_refuse = reason == PushPull::Rejoin || (reason == PushPull::Join && has_admission_control);
     may_refuse && node.core.config.wire.has_tentative_joins()
 }
@@ -242,7 +242,7 @@ async fn send_and_receive(
         Err(failure) => return Err(failure),
     }
 
-    let bytes = stream.answer(node.core.config.max_state_size).await?;
+    let bytes = stream.read_answer(node.core.config.max_state_size).await?;
     let len = bytes.len() as u64;
     let response = parse_state(node, bytes, addr).await?;
     if let Ok(peer_state) = &response {
@@ -257,7 +257,7 @@ async fn send_and_receive(
 /// first byte may answer and close before the write completes.
 async fn read_rejection(stream: &mut FramedStream<'_>) -> Option<StreamError> {
     let max_size = 0;
-    let failure = stream.answer(max_size).await.err()?;
+    let failure = stream.read_answer(max_size).await.err()?;
     match failure {
         StreamError::OtherWire
         | StreamError::Refused(_)
@@ -311,7 +311,7 @@ async fn merge(
     let peer = Box::new(peer_state);
     let millis = start.elapsed().as_millis() as u32;
     let result =
-        ask_node_state(node, |reply| ToState::Merge { peer, admitted, why: reason, millis, reply }).await;
+        ask_node_state(node, |reply| ToState::Merge { peer, admitted, purpose: reason, millis, reply }).await;
     result.map_err(|_| JoinError::Lost)
 }
 
@@ -322,7 +322,7 @@ async fn confirm(stream: &mut FramedStream<'_>, refusal: Option<&Refusal>) {
         None => Bytes::new(),
     };
     if let Err(failure) = stream.write(&[&frame]).await {
-        count(&stream.local.core, &failure);
+        report_failure(&stream.local.core, &failure);
     }
 }
 
@@ -342,7 +342,7 @@ pub(crate) async fn fetch_unknown_dead(
     let header = State::head_on(node.core.config.wire, &own_state.header, 0);
     stream.write(&[&header, &own_state.members]).await?;
 
-    let bytes = stream.answer(node.core.config.max_state_size).await?;
+    let bytes = stream.read_answer(node.core.config.max_state_size).await?;
     let response = parse_state(node, bytes, addr).await?;
     let mut peer_state = response.map_err(StreamError::Refused)?;
 
@@ -403,7 +403,7 @@ fn check_batch(
     })?;
     drop(view);
 
-    node.core.counters.drop_many(UpdateDropReason::Stale, skipped);
+    node.core.counters.count_drops(UpdateDropReason::Stale, skipped);
     Ok(progress)
 }
 
@@ -433,7 +433,7 @@ async fn ask_node_state<T>(
     let (reply, response) = oneshot::channel();
     if let Err(refusal) = node.shared.mailboxes.state.command(make_request(reply)) {
         if refusal == InboxRefusal::Busy {
-            node.core.counters.drop(DropReason::InboxControl);
+            node.core.counters.count_drop(DropReason::InboxControl);
         }
         return Err(StreamError::Unserved);
     }
@@ -443,7 +443,7 @@ async fn ask_node_state<T>(
 /// Asks the Delegates actor for the application's encoded shared states. Returns an empty buffer if no state
 /// is shared. Also returns an empty buffer if the actor does not reply.
 async fn export_shared_states(node: &TransportNode, is_join: bool) -> Bytes {
-    let shared_state_count = node.membership.shares.load(Relaxed);
+    let shared_state_count = node.membership.shared_state_count.load(Relaxed);
     if shared_state_count == 0 {
         return Bytes::new();
     }
@@ -479,7 +479,7 @@ fn dial_error(core: &Core, addr: SocketAddr, failure: StreamError) -> JoinFailur
         }
         StreamError::Timeout => JoinError::Timeout,
         StreamError::Tls(fault) => {
-            count(core, &failure);
+            report_failure(core, &failure);
             tls_error(addr, fault)
         }
         _ => JoinError::Unreachable(addr, failure.to_string()),
@@ -489,7 +489,7 @@ fn dial_error(core: &Core, addr: SocketAddr, failure: StreamError) -> JoinFailur
 
 /// Counts a failure on an established connection, and converts it into a join error.
 fn exchange_error(node: &TransportNode, addr: SocketAddr, failure: StreamError) -> JoinError {
-    count(&node.core, &failure);
+    report_failure(&node.core, &failure);
     match failure {
         StreamError::OtherWire => JoinError::Refused(Refusal::Wire),
         StreamError::Refused(refusal) => {
@@ -547,7 +547,7 @@ fn log_refused_by_peer(node: &TransportNode, addr: SocketAddr, refusal: &Refusal
 fn describe_own_credentials(node: &TransportNode, refusal: &Refusal) -> String {
     let credentials = node.shared.credentials.read();
     if *refusal == Refusal::Label {
-        return labelled(credentials.labels.own.as_bytes());
+        return describe_label(credentials.labels.own.as_bytes());
     }
 
     match credentials.keys.first() {

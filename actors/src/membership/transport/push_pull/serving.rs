@@ -84,7 +84,7 @@ pub(crate) async fn serve(
 
     if peer_state.header.tentative {
         if let Some(refusal) = read_confirmation(stream).await? {
-            node.core.counters.drop(DropReason::JoinRefused);
+            node.core.counters.count_drop(DropReason::JoinRefused);
             let subject = Subject::node(&id, peer_addr);
             let peer = logs::node(&id);
             let why = logs::text(refusal);
@@ -103,7 +103,7 @@ pub(crate) async fn serve(
 
 /// Reads the peer's decision on its tentative join. Returns the peer's refusal, or `None` if it confirms the join.
 async fn read_confirmation(stream: &mut FramedStream<'_>) -> Result<Option<Refusal>, StreamError> {
-    let frame = stream.frame(MAX_REFUSAL).await?;
+    let frame = stream.read_frame(MAX_REFUSAL).await?;
     if frame.is_empty() {
         return Ok(None);
     }
@@ -164,7 +164,7 @@ async fn read_request(
     stream: &mut FramedStream<'_>,
     from: SocketAddr,
 ) -> Result<(State, SocketAddr), StreamError> {
-    let bytes = stream.frame(node.core.config.max_state_size).await?;
+    let bytes = stream.read_frame(node.core.config.max_state_size).await?;
     let len = bytes.len() as u64;
     // Only the peer's host is known so far, which port 0 expresses.
     let peer_host = SocketAddr::new(from.ip(), 0);
@@ -177,7 +177,7 @@ async fn read_request(
         None => from,
     };
     // This waits while a test has injected a fault for the peer.
-    stream.met(from, peer_addr).await?;
+    stream.await_faults(from, peer_addr).await?;
     node.core.counters.size_remote.observe_value(len);
     Ok((peer_state, peer_addr))
 }
@@ -283,6 +283,6 @@ fn memory_permits(core: &Core, len: usize) -> u32 {
 
 /// Counts a reply for which the memory budget has no room, and returns the error for its stream.
 fn out_of_memory(core: &Core) -> StreamError {
-    core.counters.drop(DropReason::TooManyStates);
+    core.counters.count_drop(DropReason::TooManyStates);
     StreamError::Unserved
 }

@@ -35,7 +35,7 @@ fn serve(node: &MessagingLocal, function: &Recipient<Number>) {
 /// Delivers a `Number` after `adjust` has changed its metadata, and asserts that it is accepted.
 fn deliver(node: &MessagingLocal, number: u32, adjust: impl FnOnce(&mut IncomingMessage<'_>)) {
     let from = peer();
-    let mut message = IncomingMessage::new(&from, Number::KIND, Payload::Own(encoded(&Number(number))));
+    let mut message = IncomingMessage::new(&from, Number::KIND, Payload::Owned(encoded(&Number(number))));
     adjust(&mut message);
     assert_eq!(node.deliver(message), Receipt::Taken);
 }

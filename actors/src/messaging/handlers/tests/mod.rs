@@ -106,7 +106,7 @@ fn deliver_from<M: PeerMessage>(
     answer: Option<Answer>,
 ) -> Receipt {
     let bytes = encoded(msg);
-    let incoming = IncomingMessage { answer, ..IncomingMessage::new(from, M::KIND, Payload::Own(bytes)) };
+    let incoming = IncomingMessage { answer, ..IncomingMessage::new(from, M::KIND, Payload::Owned(bytes)) };
     node.deliver(incoming)
 }
 
@@ -128,7 +128,7 @@ fn ask<M: PeerMessage>(
 /// Delivers a `Number` request with an optional deadline, and asserts that it is accepted.
 fn ask_until(node: &MessagingLocal, number: u32, answers: Arc<dyn AnswerSink>, deadline: Option<Instant>) {
     let from = peer();
-    let bytes = Payload::Own(encoded(&Number(number)));
+    let bytes = Payload::Owned(encoded(&Number(number)));
     let answer = Some(Answer::new(answers, number.into()));
     let incoming = IncomingMessage { answer, deadline, ..IncomingMessage::new(&from, Number::KIND, bytes) };
     assert_eq!(node.deliver(incoming), Receipt::Taken);
@@ -476,7 +476,7 @@ fn message_without_handler_or_unreadable_is_refused_and_counted() {
             let answer = Some(Answer::new(answers.clone(), 2));
             let from = &peer();
             let arrived =
-                IncomingMessage { answer, ..IncomingMessage::new(from, Number::KIND, Payload::Own(bytes)) };
+                IncomingMessage { answer, ..IncomingMessage::new(from, Number::KIND, Payload::Owned(bytes)) };
             node.deliver(arrived)
         };
         assert_eq!([give(b""), give(b"\x01\x02"), give(b"\xfb")], [Receipt::Undecodable; 3]);
@@ -523,8 +523,10 @@ fn panic_loses_only_the_message_that_caused_it() {
             match trouble {
                 Read => assert_eq!(report, None),
                 Handle => assert_eq!(report, Some(HandlerResult::HandlerGone)),
-                Refuse => assert_eq!(report, Some(HandlerResult::Unfit("refused by Serialize".into()))),
-                _ => assert!(matches!(report, Some(HandlerResult::Unfit(_))), "{trouble:?}: {report:?}"),
+                Refuse => assert_eq!(report, Some(HandlerResult::Unencodable("refused by Serialize".into()))),
+                _ => {
+                    assert!(matches!(report, Some(HandlerResult::Unencodable(_))), "{trouble:?}: {report:?}");
+                }
             }
             assert_eq!(all, []);
         }

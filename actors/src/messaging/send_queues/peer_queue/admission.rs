@@ -25,7 +25,7 @@ impl Link {
         lane: Lane,
         mut outbound: OutboundMessage,
     ) -> Result<(), (SendError, DeliveryReport)> {
-        let handler = outbound.what.handler();
+        let handler = outbound.kind.handler();
         let len = outbound.bytes.len();
         let when_full = outbound.when_full;
 
@@ -38,7 +38,7 @@ impl Link {
         if outbound.report.is_unsent_request() {
             state.unsent_requests += 1;
         }
-        let pushed = if state.is_paused(outbound.what) {
+        let pushed = if state.is_paused(outbound.kind) {
             outbound.paused_since = Some(self.timestamp(now()));
             state.queue.push_paused(lane, outbound, len)
         } else {
@@ -102,7 +102,7 @@ impl Link {
     fn admit_by_share(&self, core: &Core, state: &mut LinkState, outbound: &OutboundMessage) -> bool {
         let max_count = core.config.peer_queue_depth;
         let max_bytes = core.config.peer_queue_bytes;
-        let handler = outbound.what.handler();
+        let handler = outbound.kind.handler();
         let len = outbound.bytes.len();
 
         // A sender that waits gets the lower limit only once such a message is queued for its handler. Senders that

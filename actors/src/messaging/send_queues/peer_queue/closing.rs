@@ -1,6 +1,6 @@
 //! The end of a link, which takes up to three steps:
 //!
-//! 1. [`Link::leave`] records that the peer is gone, and notifies the link's PeerLink actor.
+//! 1. [`Link::mark_gone`] records that the peer is gone, and notifies the link's PeerLink actor.
 //! 2. If the peer has left the cluster, [`Link::close_after_leave`] makes the actor wait for the last acknowledgements.
 //! 3. [`Link::end`] fails the remaining messages.
 
@@ -16,7 +16,7 @@ use crate::runtime::{Core, now};
 impl Link {
     /// Records that the peer is gone, and notifies the PeerLink actor. `cause` is the reason why the peer is
     /// gone. It is stored in the link so that it survives a restart of the actor.
-    pub(crate) fn leave(&self, cause: Cause) {
+    pub(crate) fn mark_gone(&self, cause: Cause) {
         self.lock().gone.get_or_insert(cause);
         let _ = self.inbox.push_unbounded(ToLink::Gone);
     }
@@ -34,7 +34,7 @@ impl Link {
     /// unknown without this wait.
     pub(crate) fn close_after_leave(&self, core: &Core) -> Option<Instant> {
         let may_still_acknowledge = self.gone() == Some(Cause::PeerLeft) && core.config.wire.has_links();
-        if !may_still_acknowledge || core.present(&self.peer).is_some() {
+        if !may_still_acknowledge || core.live_member(&self.peer).is_some() {
             return None;
         }
 

@@ -15,7 +15,7 @@ use crate::runtime::{Core, LogLine, Subject, log, logs};
 impl Link {
     /// Records how this node's messages differ from the type of the peer's handler `name`. `served` is the encoded
     /// schema of that type. Incompatible types are logged once per KIND.
-    pub(crate) fn differs(&self, core: &Core, sent_types: &SentTypes, name: &str, served: &[u8]) {
+    pub(crate) fn record_served_type(&self, core: &Core, sent_types: &SentTypes, name: &str, served: &[u8]) {
         let Some(kind) = sent_types.kind(name) else { return };
         let Ok(served) = Schema::read(served) else { return };
         if let Some(reason) = sent_types.why_messages_may_fail(name, &served) {
@@ -31,7 +31,7 @@ impl Link {
 
     /// Records that the peer cannot decode a message. Logs it unless the type mismatch has already been logged.
     pub(super) fn log_undecodable(&self, core: &Core, message: &LostMessage) {
-        let (MessageKind::Tell(handler) | MessageKind::Ask(handler, _)) = message.what else { return };
+        let (MessageKind::Tell(handler) | MessageKind::Ask(handler, _)) = message.kind else { return };
         let is_logged = self.lock().incompatible_kinds.contains(handler.kind);
         if is_logged {
             core.mismatches.note_refusal(&self.peer, handler.kind, Direction::Outgoing);

@@ -29,7 +29,7 @@ use super::stalls::Stalls;
 use super::waiters::Waiters;
 use crate::context::delivery::DeliveryReport;
 use crate::messaging::send_queues::ToLink;
-use crate::metrics::{DropReason, up};
+use crate::metrics::{DropReason, increment};
 use crate::public_types::{Cause, LinkEvent, NotSent};
 use crate::runtime::inbox::keep_waker;
 use crate::runtime::main_user::MainUser;
@@ -299,13 +299,13 @@ impl Link {
     }
 
     /// Marks the link's PeerLink as started. Returns false if it was already started.
-    pub(crate) fn start(&self) -> bool {
+    pub(crate) fn mark_started(&self) -> bool {
         let was_started = std::mem::replace(&mut self.lock().is_started, true);
         !was_started
     }
 
     /// Marks the connection's task as running. Returns false if it was already running.
-    pub(crate) fn begin(&self, carrier: Carrier) -> bool {
+    pub(crate) fn mark_running(&self, carrier: Carrier) -> bool {
         let mut state = self.lock();
         let was_running = std::mem::replace(&mut state.connections[carrier as usize].is_running, true);
         !was_running
@@ -316,7 +316,7 @@ impl Link {
     }
 
     /// Returns whether a message was acknowledged over the connection since the last call.
-    pub(crate) fn has_progressed(&self, carrier: Carrier) -> bool {
+    pub(crate) fn take_progress(&self, carrier: Carrier) -> bool {
         std::mem::take(&mut self.lock().connections[carrier as usize].has_progressed)
     }
 
@@ -332,7 +332,7 @@ impl Link {
     }
 
     /// Records that a connection has ended.
-    pub(crate) fn down(&self, carrier: Carrier) {
+    pub(crate) fn record_connection_end(&self, carrier: Carrier) {
         let mut state = self.lock();
         let connection = &mut state.connections[carrier as usize];
         *connection = ConnectionState {
@@ -350,7 +350,7 @@ impl Link {
 
     /// Passes queued messages to `write` until it returns false. If the queue was empty, `waker` is woken
     /// when a message is queued. Returns whether the connection is [idle](Self::is_idle).
-    pub(crate) fn next(
+    pub(crate) fn write_queued(
         &self,
         carrier: Carrier,
         waker: &Waker,
@@ -371,7 +371,7 @@ impl Link {
             if let DeliveryReport::Ask(reply) = &mut outbound.report
                 && let Some(reply) = reply.take()
             {
-                requests.push((lane, number), PendingRequest { handler: outbound.what.handler(), reply });
+                requests.push((lane, number), PendingRequest { handler: outbound.kind.handler(), reply });
                 *unsent_requests -= 1;
                 has_written_request = true;
             }
@@ -426,7 +426,7 @@ impl Link {
     }
 
     /// Waits until the connection has a message to write or the link has ended.
-    pub(crate) async fn waits(&self, carrier: Carrier) {
+    pub(crate) async fn wait_for_message(&self, carrier: Carrier) {
         std::future::poll_fn(|cx| {
             let mut state = self.lock();
             if state.ended.is_some() || state.queue.has_next(carrier) {
@@ -465,7 +465,7 @@ impl Link {
     }
 
     /// Records the round-trip time of the main connection.
-    pub(crate) fn measured(&self, rtt: Duration) {
+    pub(crate) fn record_rtt(&self, rtt: Duration) {
         self.lock().status.rtt = Some(rtt);
     }
 
@@ -490,7 +490,7 @@ impl Link {
         self.update(core, |state, ended| {
             state.requests.retain(|request| !request.reply.is_closed());
 
-            let is_obsolete = |_lane, outbound: &OutboundMessage| match outbound.what {
+            let is_obsolete = |_lane, outbound: &OutboundMessage| match outbound.kind {
                 MessageKind::Ask(_, deadline) => deadline <= now,
                 MessageKind::Tell(_) | MessageKind::Broadcast => outbound.report.is_cancelled(),
             };
@@ -587,7 +587,7 @@ impl Link {
             self.log_undecodable(core, lost);
         }
 
-        if let MessageKind::Tell(handler) = lost.what
+        if let MessageKind::Tell(handler) = lost.kind
             && handler.number > 0
             && lost.cause() != Cause::NoHandler
             && let Some(observer) = core.link_observer.get()
@@ -595,8 +595,8 @@ impl Link {
             observer.on_lost(&self.peer, handler.kind, handler.number);
         }
 
-        core.counters.drop(DropReason::Undelivered);
-        up(&core.counters.lanes[lane as usize].undelivered);
+        core.counters.count_drop(DropReason::Undelivered);
+        increment(&core.counters.lanes[lane as usize].undelivered);
     }
 }
 

@@ -132,7 +132,7 @@ impl Link {
         let timestamp = self.timestamp(now);
         let handler = HandlerName::read(kind);
         state.queue.pause(|outbound| {
-            let must_wait = is_for_handler(outbound.what, handler);
+            let must_wait = is_for_handler(outbound.kind, handler);
             if must_wait {
                 outbound.paused_since.get_or_insert(timestamp);
             }
@@ -150,7 +150,7 @@ impl Link {
         state.pauses.retain(|pause| *pause.kind != *kind);
 
         let handler = HandlerName::read(kind);
-        state.queue.resume(|outbound| is_for_handler(outbound.what, handler));
+        state.queue.resume(|outbound| is_for_handler(outbound.kind, handler));
         state.wake_all_tasks();
     }
 
@@ -200,12 +200,12 @@ impl Link {
         handler: HandlerName<'_>,
         now: Instant,
     ) -> Option<RequestTimes> {
-        let MessageKind::Ask(target, deadline) = outbound.what else { return None };
+        let MessageKind::Ask(target, deadline) = outbound.kind else { return None };
         if target != handler {
             return None;
         }
         let time_paused = self.time_paused(outbound, now)?;
-        Some(RequestTimes { since: now - time_paused, until: deadline })
+        Some(RequestTimes { queued_at: now - time_paused, deadline })
     }
 
     /// Fails the messages that have waited for `link_window` while their handler made no progress.
@@ -221,7 +221,7 @@ impl Link {
                 .map(|pause| HandlerName::read(&pause.kind))
                 .collect();
             let has_waited_too_long = |_lane, outbound: &OutboundMessage| {
-                stuck_handlers.contains(&outbound.what.handler())
+                stuck_handlers.contains(&outbound.kind.handler())
                     && self.time_paused(outbound, now).is_some_and(|time_paused| time_paused >= window)
             };
             state.queue.take_back(has_waited_too_long, |lane, outbound| {
@@ -255,6 +255,6 @@ mod tests {
         assert!(is_paused_after(|_| {}));
         assert!(is_paused_after(|link| link.resume("other/1")));
         assert!(!is_paused_after(|link| link.resume("blob/1")));
-        assert!(!is_paused_after(|link| link.down(Carrier::Main)));
+        assert!(!is_paused_after(|link| link.record_connection_end(Carrier::Main)));
     }
 }

@@ -29,7 +29,7 @@ pub(super) struct PendingRequest {
 impl Link {
     /// Checks the sequence number of a response from a connection, and passes the response to the requester. Returns
     /// the next expected sequence number.
-    pub(crate) fn answered(
+    pub(crate) fn receive_response(
         &self,
         core: &Core,
         response_number: u64,
@@ -45,7 +45,7 @@ impl Link {
 
         let is_duplicate = response_number < state.next_response;
         if is_duplicate {
-            core.counters.drop(DropReason::AnswerUnheard);
+            core.counters.count_drop(DropReason::AnswerUnheard);
             return Ok(state.next_response);
         }
 
@@ -55,7 +55,13 @@ impl Link {
     }
 
     /// Passes a response from this node's own handler to the requester. Such a response has no sequence number.
-    pub(crate) fn answer(&self, core: &Core, request_id: MessageId, kind: AnswerKind, payload: MessageBytes) {
+    pub(crate) fn receive_local_response(
+        &self,
+        core: &Core,
+        request_id: MessageId,
+        kind: AnswerKind,
+        payload: MessageBytes,
+    ) {
         self.complete_request(core, self.lock(), request_id, kind, || payload);
     }
 
@@ -74,7 +80,7 @@ impl Link {
         drop(state);
 
         let Some(PendingRequest { reply, .. }) = request else {
-            core.counters.drop(DropReason::AnswerUnheard);
+            core.counters.count_drop(DropReason::AnswerUnheard);
             return;
         };
         let response = answers::decode(kind, payload());
@@ -86,7 +92,7 @@ impl Link {
     }
 
     /// Returns whether the request is still pending.
-    pub(crate) fn awaits(&self, request_id: MessageId) -> bool {
+    pub(crate) fn is_pending(&self, request_id: MessageId) -> bool {
         self.lock().requests.contains(request_id)
     }
 }

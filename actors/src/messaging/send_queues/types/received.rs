@@ -134,7 +134,7 @@ impl ReceivedTypes {
     /// Returns whether the handler `name`, which expects the type `served`, can accept a message from `sender`.
     /// `registrations` is the node's handler registration count, which is used to invalidate cached results.
     #[inline]
-    pub(crate) fn fit(
+    pub(crate) fn accepts(
         &self,
         core: &Core,
         logged: &LoggedMismatches,
@@ -156,7 +156,7 @@ impl ReceivedTypes {
         self.fit_another_handler(core, logged, (sender, name), served, is_request)
     }
 
-    /// The slow path of [`fit`](Self::fit), for a handler that is not `last_compatible`.
+    /// The slow path of [`accepts`](Self::accepts), for a handler that is not `last_compatible`.
     fn fit_another_handler(
         &self,
         core: &Core,
@@ -258,7 +258,7 @@ impl ReceivedTypes {
 
     /// Reports new type mismatches to the peer. For each mismatch, calls `send` with a frame that contains
     /// the local handler's schema.
-    pub(crate) fn send_differing(&self, mut send: impl FnMut(TypeFrame<'_>)) {
+    pub(crate) fn send_mismatches(&self, mut send: impl FnMut(TypeFrame<'_>)) {
         if self.unreported_mismatches.borrow().is_empty() {
             return;
         }

@@ -58,8 +58,8 @@ impl SentTypes {
     /// Calls `send` with the schema of the message's type, if that schema must be sent to the peer before
     /// the message.
     #[inline]
-    pub(crate) fn before(&mut self, message: &OutboundMessage, send: impl FnOnce(TypeFrame<'_>)) {
-        let (MessageKind::Tell(handler) | MessageKind::Ask(handler, _)) = message.what else { return };
+    pub(crate) fn describe_if_needed(&mut self, message: &OutboundMessage, send: impl FnOnce(TypeFrame<'_>)) {
+        let (MessageKind::Tell(handler) | MessageKind::Ask(handler, _)) = message.kind else { return };
         let Some(find_type) = message.find_type else { return };
         if !self.is_enabled {
             return;

@@ -121,7 +121,7 @@ impl MemoryStore {
 
     /// Returns a companion store that simulates a second file next to this one, creating the store on first
     /// use.
-    pub(crate) fn second(&self) -> Self {
+    pub(crate) fn companion(&self) -> Self {
         self.state().companion.get_or_insert_with(Self::new).clone()
     }
 
