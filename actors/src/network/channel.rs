@@ -1,5 +1,8 @@
 //! A connection that switches to encryption after the handshake. From then on, writes are sent as encrypted
 //! records, and incoming records are decrypted before they are read.
+//!
+//! A record is a little-endian length field of two bytes, followed by that many bytes of ciphertext. A peer that
+//! refuses the stream sends the marker [`REFUSED`] and one byte with the reason instead of a record.
 
 use std::io;
 use std::io::IoSlice;
@@ -36,13 +39,31 @@ pub(crate) struct Channel {
     /// Once this completes, all reads and writes fail, even those of buffered bytes.
     pub(crate) revocation: Revocation,
     /// Bytes that have been written to the channel but not yet encrypted.
-    plain: Vec<u8>,
-    /// Encrypted output, and the offset of the first unsent byte.
-    out: (Vec<u8>, usize),
+    outgoing_plaintext: Vec<u8>,
+    /// The encrypted record that is being sent.
+    outgoing_record: Buffer,
     /// The bytes received so far of the current encrypted record, including its length field.
-    record: Vec<u8>,
-    /// Decrypted input, and the offset of the first unread byte.
-    decrypted: (Vec<u8>, usize),
+    incoming_record: Vec<u8>,
+    /// The decrypted contents of the last complete record.
+    incoming_plaintext: Buffer,
+}
+
+/// Bytes that are sent or read piece by piece.
+#[derive(Default)]
+struct Buffer {
+    bytes: Vec<u8>,
+    /// The number of bytes at the start of `bytes` that have already been sent or read.
+    consumed: usize,
+}
+
+impl Buffer {
+    fn has_remaining(&self) -> bool {
+        self.consumed < self.bytes.len()
+    }
+
+    fn remaining(&self) -> &[u8] {
+        &self.bytes[self.consumed..]
+    }
 }
 
 impl Channel {
@@ -51,10 +72,10 @@ impl Channel {
             inner,
             encryption: None,
             revocation: Revocation::Never,
-            plain: Vec::new(),
-            out: Default::default(),
-            record: Vec::new(),
-            decrypted: Default::default(),
+            outgoing_plaintext: Vec::new(),
+            outgoing_record: Buffer::default(),
+            incoming_record: Vec::new(),
+            incoming_plaintext: Buffer::default(),
         }
     }
 
@@ -66,7 +87,9 @@ impl Channel {
     /// Reads ahead on an encrypted connection, so that a short record takes one system call instead of three.
     pub(crate) fn with_read_ahead(mut self) -> Self {
         if self.encryption.is_some() {
-            let inner = std::mem::replace(&mut self.inner, Box::new(tokio::io::empty()));
+            // `Channel` implements `Drop`, so the connection can only be moved out in exchange for another.
+            let placeholder = Box::new(tokio::io::empty());
+            let inner = std::mem::replace(&mut self.inner, placeholder);
             self.inner = Box::new(BufReader::with_capacity(READ_AHEAD_SIZE, inner));
         }
         self
@@ -88,50 +111,55 @@ impl Channel {
     /// Encrypts the buffered plaintext as one record.
     fn encrypt_record(&mut self) -> io::Result<()> {
         if let Some(encryption) = &mut self.encryption {
-            encryption.seal(&self.plain, &mut self.out.0).map_err(invalid)?;
+            encryption
+                .seal(&self.outgoing_plaintext, &mut self.outgoing_record.bytes)
+                .map_err(invalid_data)?;
         }
-        self.plain.clear();
+        self.outgoing_plaintext.clear();
         Ok(())
     }
 
     /// Appends as much of `buf` as fits to the current record, and returns the number of bytes.
     fn poll_append(&mut self, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        if self.plain.len() == MAX_RECORD {
+        if self.outgoing_plaintext.len() == MAX_RECORD {
             // Send the previous record first.
-            ready!(self.poll_out(cx))?;
+            ready!(self.poll_send_record(cx))?;
             self.encrypt_record()?;
         }
-        let len = buf.len().min(MAX_RECORD - self.plain.len());
-        self.plain.extend_from_slice(&buf[..len]);
+
+        let len = buf.len().min(MAX_RECORD - self.outgoing_plaintext.len());
+        self.outgoing_plaintext.extend_from_slice(&buf[..len]);
         Poll::Ready(Ok(len))
     }
 
-    /// Writes the buffered encrypted bytes to the underlying connection.
-    fn poll_out(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let (out, at) = &mut self.out;
-        while *at < out.len() {
-            match ready!(Pin::new(&mut self.inner).poll_write(cx, &out[*at..]))? {
-                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                written => *at += written,
+    /// Writes the rest of the outgoing record to the underlying connection.
+    fn poll_send_record(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let record = &mut self.outgoing_record;
+        while record.has_remaining() {
+            let written = ready!(Pin::new(&mut self.inner).poll_write(cx, record.remaining()))?;
+            if written == 0 {
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
+            record.consumed += written;
         }
-        out.clear();
-        *at = 0;
+
+        record.bytes.clear();
+        record.consumed = 0;
         Poll::Ready(Ok(()))
     }
 
-    /// Reads from the connection until `len` bytes of the current encrypted record are buffered. Returns
-    /// false if the stream ends before the record's first byte.
-    fn poll_record(&mut self, cx: &mut Context<'_>, len: usize) -> Poll<io::Result<bool>> {
-        while self.record.len() < len {
-            let missing = len - self.record.len();
-            self.record.reserve(missing);
+    /// Reads from the connection until `len` bytes of the incoming record are buffered. Returns false if the
+    /// stream ends before the record's first byte.
+    fn poll_fill_record(&mut self, cx: &mut Context<'_>, len: usize) -> Poll<io::Result<bool>> {
+        while self.incoming_record.len() < len {
+            let missing = len - self.incoming_record.len();
+            self.incoming_record.reserve(missing);
 
             // Read into the spare capacity. Filling it with zeros before each partial read would take quadratic time.
-            let mut spare = (&mut self.record).limit(missing);
+            let mut spare = (&mut self.incoming_record).limit(missing);
             let received = ready!(pin!(self.inner.read_buf(&mut spare)).poll(cx))?;
             match received {
-                0 if self.record.is_empty() => return Poll::Ready(Ok(false)),
+                0 if self.incoming_record.is_empty() => return Poll::Ready(Ok(false)),
                 0 => return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
                 _ => {}
             }
@@ -139,38 +167,52 @@ impl Channel {
         Poll::Ready(Ok(true))
     }
 
-    /// Decrypts the next record. Returns false at the end of the stream.
-    fn poll_decrypt(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
-        if !ready!(self.poll_record(cx, LENGTH_FIELD_SIZE))? {
+    /// Receives and decrypts the next record. Returns false at the end of the stream.
+    fn poll_receive_record(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
+        let has_record = ready!(self.poll_fill_record(cx, LENGTH_FIELD_SIZE))?;
+        if !has_record {
             return Poll::Ready(Ok(false));
         }
-        if self.record[..LENGTH_FIELD_SIZE] == REFUSED[..LENGTH_FIELD_SIZE] {
-            ready!(self.poll_record(cx, REFUSED.len() + 1))?;
-            let why = StreamRejection::read(self.record[REFUSED.len()]).map_err(invalid)?;
-            return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, Refused(why))));
+
+        let length_field = [self.incoming_record[0], self.incoming_record[1]];
+        if REFUSED.starts_with(&length_field) {
+            ready!(self.poll_fill_record(cx, REFUSED.len() + 1))?;
+            let reason = self.incoming_record[REFUSED.len()];
+            let rejection = StreamRejection::read(reason).map_err(invalid_data)?;
+            let error = io::Error::new(io::ErrorKind::InvalidData, Refused(rejection));
+            return Poll::Ready(Err(error));
         }
-        let len = usize::from(u16::from_le_bytes([self.record[0], self.record[1]]));
-        if len > MAX_RECORD + TAG {
-            return Poll::Ready(Err(invalid(WireError::TooLong)));
+
+        let ciphertext_len = usize::from(u16::from_le_bytes(length_field));
+        if ciphertext_len > MAX_RECORD + TAG {
+            return Poll::Ready(Err(invalid_data(WireError::TooLong)));
         }
-        ready!(self.poll_record(cx, LENGTH_FIELD_SIZE + len))?;
-        self.record.drain(..LENGTH_FIELD_SIZE);
-        if let Some(encryption) = &mut self.encryption {
-            encryption.open(&mut self.record).map_err(invalid)?;
-        }
-        if self.record.is_empty() {
-            // Peers never send empty records, and a long run of empty records would keep this thread busy.
-            return Poll::Ready(Err(invalid(WireError::Empty)));
-        }
-        // The next record reuses the allocation of the previous one.
-        std::mem::swap(&mut self.decrypted.0, &mut self.record);
-        self.decrypted.1 = 0;
-        self.record.clear();
+        ready!(self.poll_fill_record(cx, LENGTH_FIELD_SIZE + ciphertext_len))?;
+
+        self.decrypt_record().map_err(invalid_data)?;
         Poll::Ready(Ok(true))
+    }
+
+    /// Decrypts the complete incoming record, and makes its contents available for reading.
+    fn decrypt_record(&mut self) -> Result<(), WireError> {
+        self.incoming_record.drain(..LENGTH_FIELD_SIZE);
+        if let Some(encryption) = &mut self.encryption {
+            encryption.open(&mut self.incoming_record)?;
+        }
+        if self.incoming_record.is_empty() {
+            // Peers never send empty records, and a long run of empty records would keep this thread busy.
+            return Err(WireError::Empty);
+        }
+
+        // The next record reuses the allocation of the previous one.
+        std::mem::swap(&mut self.incoming_plaintext.bytes, &mut self.incoming_record);
+        self.incoming_plaintext.consumed = 0;
+        self.incoming_record.clear();
+        Ok(())
     }
 }
 
-fn invalid(error: WireError) -> io::Error {
+fn invalid_data(error: WireError) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
@@ -178,9 +220,9 @@ fn invalid(error: WireError) -> io::Error {
 impl Drop for Channel {
     fn drop(&mut self) {
         if self.encryption.is_some() {
-            self.plain.zeroize();
-            self.record.zeroize();
-            self.decrypted.0.zeroize();
+            self.outgoing_plaintext.zeroize();
+            self.incoming_record.zeroize();
+            self.incoming_plaintext.bytes.zeroize();
         }
     }
 }
@@ -195,18 +237,22 @@ impl AsyncRead for Channel {
         if self.encryption.is_none() {
             return Pin::new(&mut self.inner).poll_read(cx, buf);
         }
-        loop {
-            let (decrypted, at) = &mut self.decrypted;
-            if *at < decrypted.len() {
-                let len = buf.remaining().min(decrypted.len() - *at);
-                buf.put_slice(&decrypted[*at..*at + len]);
-                *at += len;
+
+        while !self.incoming_plaintext.has_remaining() {
+            if buf.remaining() == 0 {
                 return Poll::Ready(Ok(()));
             }
-            if buf.remaining() == 0 || !ready!(self.poll_decrypt(cx))? {
+            let has_record = ready!(self.poll_receive_record(cx))?;
+            if !has_record {
                 return Poll::Ready(Ok(()));
             }
         }
+
+        let plaintext = self.incoming_plaintext.remaining();
+        let len = buf.remaining().min(plaintext.len());
+        buf.put_slice(&plaintext[..len]);
+        self.incoming_plaintext.consumed += len;
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -228,20 +274,21 @@ impl AsyncWrite for Channel {
         if self.encryption.is_none() {
             return Pin::new(&mut self.inner).poll_write_vectored(cx, bufs);
         }
+
         // Pack as many buffers as possible into one record.
-        let mut taken = 0;
+        let mut written = 0;
         for buf in bufs.iter().filter(|buf| !buf.is_empty()) {
-            if taken > 0 && self.plain.len() == MAX_RECORD {
+            if written > 0 && self.outgoing_plaintext.len() == MAX_RECORD {
                 break;
             }
             match self.poll_append(cx, buf) {
-                Poll::Ready(Ok(len)) => taken += len,
+                Poll::Ready(Ok(len)) => written += len,
                 // The caller retries the remaining bytes.
-                _ if taken > 0 => break,
-                other => return other,
+                _ if written > 0 => break,
+                pending_or_error => return pending_or_error,
             }
         }
-        Poll::Ready(Ok(taken))
+        Poll::Ready(Ok(written))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -250,12 +297,13 @@ impl AsyncWrite for Channel {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.check_revocation(cx)?;
+
         // Send the previous record first. Otherwise, a writer that flushes after each write would buffer
         // records without limit while the peer is not reading.
-        ready!(self.poll_out(cx))?;
-        if !self.plain.is_empty() {
+        ready!(self.poll_send_record(cx))?;
+        if !self.outgoing_plaintext.is_empty() {
             self.encrypt_record()?;
-            ready!(self.poll_out(cx))?;
+            ready!(self.poll_send_record(cx))?;
         }
         Pin::new(&mut self.inner).poll_flush(cx)
     }
@@ -277,14 +325,27 @@ mod tests {
     fn encrypted_pair(capacity: usize) -> (Channel, Channel) {
         let mut encryption = Encryption::new(&[Key::from_bytes(&[1; 32]).unwrap()]);
         let opening = Opening { key: encryption.primary().unwrap(), half: encryption.half(1) };
-        let accepted = encryption.half(2);
-        let [a, b] = [StreamEnd::Dialled, StreamEnd::Accepted]
-            .map(|end| encryption.stream(b"", opening, accepted, end).unwrap());
-        let (x, y) = duplex(capacity);
-        let (mut x, mut y) = (Channel::new(Box::new(x)), Channel::new(Box::new(y)));
-        x.encrypt(a);
-        y.encrypt(b);
-        (x, y)
+        let acceptor_half = encryption.half(2);
+        let encrypted_channel = |connection, end| {
+            let mut channel = Channel::new(Box::new(connection));
+            channel.encrypt(encryption.stream(b"", opening, acceptor_half, end).unwrap());
+            channel
+        };
+
+        let (dialled, accepted) = duplex(capacity);
+        (encrypted_channel(dialled, StreamEnd::Dialled), encrypted_channel(accepted, StreamEnd::Accepted))
+    }
+
+    /// Writes `bytes` to an encrypted stream without encrypting them. Returns the error of the peer's read.
+    async fn read_error_after(bytes: &[u8]) -> io::Error {
+        let (mut writer, mut reader) = encrypted_pair(1000);
+        writer.stop_encryption();
+        writer.write_all(bytes).await.unwrap();
+        reader.read_u8().await.unwrap_err()
+    }
+
+    fn cause<E: std::error::Error + 'static>(error: &io::Error) -> Option<&E> {
+        error.get_ref()?.downcast_ref()
     }
 
     #[tokio::test]
@@ -312,7 +373,8 @@ mod tests {
     #[tokio::test]
     async fn encrypted_stream_buffers_two_records_at_most_if_peer_does_not_read() {
         let (mut a, mut b) = encrypted_pair(1000);
-        let (mut taken, piece) = (0, [7; 100]);
+        let piece = [7; 100];
+        let mut taken = 0;
         let mut cx = Context::from_waker(std::task::Waker::noop());
         for _ in 0..10_000 {
             if let Poll::Ready(len) = Pin::new(&mut a).poll_write(&mut cx, &piece) {
@@ -327,38 +389,44 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn encrypted_stream_fails_on_bad_records_refusals_and_truncation() {
-        let (mut raw, mut b) = encrypted_pair(1000);
-        raw.stop_encryption();
-        raw.write_all(&[17, 0]).await.unwrap();
-        raw.write_all(&[0; 17]).await.unwrap();
-        let error = b.read_u8().await.unwrap_err();
-        assert_eq!(error.get_ref().and_then(|e| e.downcast_ref()), Some(&WireError::Seal));
+    async fn encrypted_stream_fails_on_a_record_that_cannot_be_decrypted() {
+        let mut record = vec![17, 0];
+        record.extend([0; 17]);
+        let error = read_error_after(&record).await;
+        assert_eq!(cause(&error), Some(&WireError::Seal));
+    }
 
-        let (mut raw, mut b) = encrypted_pair(1000);
-        raw.stop_encryption();
-        raw.write_all(&StreamRejection::Key.answer()).await.unwrap();
-        let error = b.read_u8().await.unwrap_err();
-        assert_eq!(error.get_ref().and_then(|e| e.downcast_ref()), Some(&Refused(StreamRejection::Key)));
+    #[tokio::test]
+    async fn encrypted_stream_fails_on_a_refusal() {
+        let error = read_error_after(&StreamRejection::Key.answer()).await;
+        assert_eq!(cause(&error), Some(&Refused(StreamRejection::Key)));
+    }
 
-        let (mut raw, mut b) = encrypted_pair(1000);
-        raw.stop_encryption();
-        raw.write_all(&[0xFF, 0x7F]).await.unwrap();
-        let error = b.read_u8().await.unwrap_err();
-        assert_eq!(error.get_ref().and_then(|e| e.downcast_ref()), Some(&WireError::TooLong));
+    #[tokio::test]
+    async fn encrypted_stream_fails_on_an_oversized_record() {
+        let error = read_error_after(&[0xFF, 0x7F]).await;
+        assert_eq!(cause(&error), Some(&WireError::TooLong));
+    }
 
-        let (mut raw, mut b) = encrypted_pair(1000);
-        let mut empty = Vec::new();
-        raw.encryption.as_mut().unwrap().seal(b"", &mut empty).unwrap();
-        raw.stop_encryption();
-        raw.write_all(&empty).await.unwrap();
-        let error = b.read_u8().await.unwrap_err();
-        assert_eq!(error.get_ref().and_then(|e| e.downcast_ref()), Some(&WireError::Empty));
+    #[tokio::test]
+    async fn encrypted_stream_fails_on_an_empty_record() {
+        let (mut writer, mut reader) = encrypted_pair(1000);
+        let mut empty_record = Vec::new();
+        writer.encryption.as_mut().unwrap().seal(b"", &mut empty_record).unwrap();
+        writer.stop_encryption();
+        writer.write_all(&empty_record).await.unwrap();
 
-        let (mut raw, mut b) = encrypted_pair(1000);
-        raw.stop_encryption();
-        raw.write_all(&[17, 0, 1]).await.unwrap();
-        drop(raw);
-        assert_eq!(b.read_u8().await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+        let error = reader.read_u8().await.unwrap_err();
+        assert_eq!(cause(&error), Some(&WireError::Empty));
+    }
+
+    #[tokio::test]
+    async fn encrypted_stream_fails_on_a_truncated_record() {
+        let (mut writer, mut reader) = encrypted_pair(1000);
+        writer.stop_encryption();
+        writer.write_all(&[17, 0, 1]).await.unwrap();
+        drop(writer);
+
+        assert_eq!(reader.read_u8().await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
     }
 }

@@ -16,6 +16,9 @@ use super::random::SeededRng;
 /// them again.
 const REPLAY_HISTORY: usize = 8;
 
+/// Maximum number of bit flips in a corrupted datagram.
+const MAX_BIT_FLIPS: i32 = 8;
+
 /// The simulated conditions of the traffic in one direction between two addresses.
 ///
 /// Streams are affected only by `latency`, `cut`, `segment_loss`, `refuse`, `mute` and `reset`. The other
@@ -108,11 +111,38 @@ pub(super) struct LinkHistory {
     /// True while the link is in the bad (lossy) state of the [`Bursts`] model.
     is_bad: bool,
     /// The most recent datagrams sent over the link. They are kept only if the replay fault is enabled.
-    last: VecDeque<Bytes>,
+    recent: VecDeque<Bytes>,
+}
+
+impl LinkHistory {
+    /// Advances the burst model by one datagram. Returns true if that datagram is lost.
+    fn draw_burst_loss(&mut self, bursts: Bursts, random: &mut SeededRng) -> bool {
+        let switch_probability = if self.is_bad { bursts.end } else { bursts.begin };
+        if random.happens(switch_probability) {
+            self.is_bad = !self.is_bad;
+        }
+        self.is_bad && random.happens(bursts.loss)
+    }
+
+    /// Returns one of the recent datagrams with the given probability.
+    fn draw_replay(&self, probability: f64, random: &mut SeededRng) -> Option<Bytes> {
+        if !random.happens(probability) || self.recent.is_empty() {
+            return None;
+        }
+        let index = random.rng.random_range(0..self.recent.len());
+        Some(self.recent[index].clone())
+    }
+
+    fn remember(&mut self, datagram: Bytes) {
+        if self.recent.len() == REPLAY_HISTORY {
+            self.recent.pop_front();
+        }
+        self.recent.push_back(datagram);
+    }
 }
 
 /// The outcome of sending a datagram.
-pub(super) enum Fate {
+pub(super) enum SendOutcome {
     TooLarge,
     Lost,
     Arrives(Arrivals),
@@ -123,13 +153,14 @@ pub(super) enum Fate {
 pub(super) struct Arrivals {
     pub(super) datagrams: SmallVec<[(Duration, Bytes); 2]>,
     pub(super) is_duplicated: bool,
-    pub(super) is_spoilt: bool,
+    /// True if the datagram was corrupted or truncated.
+    pub(super) is_damaged: bool,
     pub(super) is_replayed: bool,
 }
 
 impl Link {
     /// Returns a link without faults or latency.
-    pub(super) fn clear() -> Self {
+    pub(super) fn fault_free() -> Self {
         Self { latency: Duration::ZERO..Duration::ZERO, ..Self::default() }
     }
 
@@ -139,40 +170,52 @@ impl Link {
     }
 
     /// Randomly decides the outcome of sending a datagram over a link that is not cut.
-    pub(super) fn carry(&self, datagram: &[u8], history: &mut LinkHistory, random: &mut SeededRng) -> Fate {
+    pub(super) fn carry(
+        &self,
+        datagram: &[u8],
+        history: &mut LinkHistory,
+        random: &mut SeededRng,
+    ) -> SendOutcome {
         if datagram.len() > self.largest {
-            return Fate::TooLarge;
+            return SendOutcome::TooLarge;
         }
-        let is_in_burst = self.bursts.is_some_and(|bursts| {
-            let turns = random.happens(if history.is_bad { bursts.end } else { bursts.begin });
-            history.is_bad ^= turns;
-            history.is_bad && random.happens(bursts.loss)
-        });
-        if is_in_burst || random.happens(self.loss) {
-            return Fate::Lost;
+        if let Some(bursts) = self.bursts
+            && history.draw_burst_loss(bursts, random)
+        {
+            return SendOutcome::Lost;
         }
+        if random.happens(self.loss) {
+            return SendOutcome::Lost;
+        }
+
         let is_duplicated = random.happens(self.duplicate);
-        let (payload, is_spoilt) = self.damage(datagram, random);
+        let (payload, is_damaged) = self.damage(datagram, random);
+        let copies = if is_duplicated { 2 } else { 1 };
         let mut datagrams = smallvec![];
-        for _ in 0..1 + usize::from(is_duplicated) {
-            let is_late = random.happens(self.reorder);
-            let late = if is_late { random.between(Duration::ZERO..self.reorder_by) } else { Duration::ZERO };
-            datagrams.push((random.between(self.latency.clone()) + late, payload.clone()));
+        for _ in 0..copies {
+            let delay = self.draw_delay(random);
+            datagrams.push((delay, payload.clone()));
         }
+
         let mut is_replayed = false;
         if self.replay > 0.0 {
-            let last = &mut history.last;
-            is_replayed = random.happens(self.replay) && !last.is_empty();
-            if is_replayed {
-                let again = last[random.rng.random_range(0..last.len())].clone();
-                datagrams.push((random.between(self.latency.clone()), again));
+            if let Some(replayed) = history.draw_replay(self.replay, random) {
+                let delay = random.between(self.latency.clone());
+                datagrams.push((delay, replayed));
+                is_replayed = true;
             }
-            if last.len() == REPLAY_HISTORY {
-                last.pop_front();
-            }
-            last.push_back(payload);
+            history.remember(payload);
         }
-        Fate::Arrives(Arrivals { datagrams, is_duplicated, is_spoilt, is_replayed })
+        SendOutcome::Arrives(Arrivals { datagrams, is_duplicated, is_damaged, is_replayed })
+    }
+
+    /// Returns a random delay for one datagram: its latency, plus an extra delay if it is reordered.
+    fn draw_delay(&self, random: &mut SeededRng) -> Duration {
+        let is_reordered = random.happens(self.reorder);
+        let extra_delay =
+            if is_reordered { random.between(Duration::ZERO..self.reorder_by) } else { Duration::ZERO };
+        let latency = random.between(self.latency.clone());
+        latency + extra_delay
     }
 
     /// Randomly corrupts or truncates a datagram. Returns the resulting bytes, and a flag that is true if
@@ -180,18 +223,23 @@ impl Link {
     fn damage(&self, datagram: &[u8], random: &mut SeededRng) -> (Bytes, bool) {
         let is_corrupt = random.happens(self.corrupt);
         let is_truncated = random.happens(self.truncate);
-        if !is_corrupt && !is_truncated || datagram.is_empty() {
+        let is_damaged = (is_corrupt || is_truncated) && !datagram.is_empty();
+        if !is_damaged {
             return (Bytes::copy_from_slice(datagram), false);
         }
+
         let mut bytes = datagram.to_vec();
         if is_corrupt {
-            for _ in 0..random.rng.random_range(1..=8) {
-                let at = random.rng.random_range(0..bytes.len());
-                bytes[at] ^= 1 << random.rng.random_range(0..8);
+            let flips = random.rng.random_range(1..=MAX_BIT_FLIPS);
+            for _ in 0..flips {
+                let index = random.rng.random_range(0..bytes.len());
+                let bit: i32 = random.rng.random_range(0..8);
+                bytes[index] ^= 1 << bit;
             }
         }
         if is_truncated {
-            bytes.truncate(random.rng.random_range(0..bytes.len()));
+            let new_len = random.rng.random_range(0..bytes.len());
+            bytes.truncate(new_len);
         }
         (bytes.into(), true)
     }

@@ -143,7 +143,7 @@ pub struct Interface {
 
 /// Copies as much of a datagram as fits into `buf`. Returns the number of bytes copied.
 #[cfg(any(target_os = "linux", feature = "testing"))]
-pub(crate) fn copy(datagram: &[u8], buf: &mut [u8]) -> usize {
+fn copy_datagram(datagram: &[u8], buf: &mut [u8]) -> usize {
     let len = datagram.len().min(buf.len());
     buf[..len].copy_from_slice(&datagram[..len]);
     len
@@ -157,19 +157,22 @@ pub(crate) fn copy(datagram: &[u8], buf: &mut [u8]) -> usize {
 pub(crate) fn is_peer_specific_error(error: &io::Error) -> bool {
     /// `WSAENETRESET`: a datagram's TTL expired. This error has no `ErrorKind`.
     const WSAENETRESET: i32 = 10052;
-    matches!(
+
+    let is_reset_or_unreachable = matches!(
         error.kind(),
         io::ErrorKind::ConnectionReset
             | io::ErrorKind::ConnectionRefused
             | io::ErrorKind::ConnectionAborted
             | io::ErrorKind::HostUnreachable
             | io::ErrorKind::NetworkUnreachable
-    ) || (cfg!(windows) && error.raw_os_error() == Some(WSAENETRESET))
+    );
+    let has_ttl_expired = cfg!(windows) && error.raw_os_error() == Some(WSAENETRESET);
+    is_reset_or_unreachable || has_ttl_expired
 }
 
 /// Splits a buffer into datagrams of `len` bytes, and sends them one at a time. Stops at the first failure.
-/// Returns the number of datagrams sent.
-fn one_by_one(
+/// Returns the number of datagrams sent, or the error if not even the first datagram was sent.
+fn send_one_by_one(
     datagrams: &[u8],
     len: usize,
     mut send: impl FnMut(&[u8]) -> io::Result<()>,
@@ -220,7 +223,7 @@ pub trait Endpoint: Send + Sync + 'static {
     /// # Errors
     /// Fails only if the first datagram cannot be sent.
     fn try_send_many(&self, datagrams: &[u8], len: usize, to: SocketAddr) -> io::Result<usize> {
-        one_by_one(datagrams, len, |datagram| self.try_send(datagram, to))
+        send_one_by_one(datagrams, len, |datagram| self.try_send(datagram, to))
     }
 
     /// Polls for send capacity. Returns `Ready` if a datagram can probably be sent. Otherwise the task is

@@ -6,6 +6,7 @@ use std::time::Duration;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
+/// A random number generator whose output depends only on its seed.
 pub(super) struct SeededRng {
     pub(super) rng: Xoshiro256PlusPlus,
 }
@@ -15,6 +16,7 @@ impl SeededRng {
         Self { rng: Xoshiro256PlusPlus::seed_from_u64(seed) }
     }
 
+    /// Returns true with the given probability. If the probability is 0, no random number is drawn.
     pub(super) fn happens(&mut self, probability: f64) -> bool {
         probability > 0.0 && self.rng.random::<f64>() < probability
     }

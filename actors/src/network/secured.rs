@@ -1,10 +1,13 @@
 //! A network wrapper that runs all dialled and accepted streams over TLS. Datagrams do not use TLS.
 //!
+//! A dialled stream completes its TLS handshake as part of the dial, so it starts in the stage `Open`. An accepted
+//! stream runs the handshake during its first read or write, so that the caller's timeout covers the handshake. It
+//! starts in `Handshaking` if TLS is required, and in `Detecting` if plaintext is also accepted:
+//!
 //! ```text
-//!   accepted:  Handshaking ──► Open      the first read or write runs the handshake, under the caller's timeout
-//!               ▲  └─────────► Failed    incoming bytes are discarded, and writes fail
-//!             Detecting ─────► Plain     only if plaintext is also accepted; the first byte decides
-//!   dialled:   Open                      the handshake is part of the dial
+//!   Detecting ──► Handshaking ──► Open
+//!       │              └────────► Failed    incoming bytes are discarded, and writes fail
+//!       └───────────────────────► Plain     if the first byte does not begin a TLS handshake
 //! ```
 
 use std::io;
@@ -27,7 +30,7 @@ use crate::runtime::logs;
 use crate::security::tls::{Tls, TlsUse};
 
 /// The first byte of a TLS handshake.
-const HANDSHAKE: u8 = 0x16;
+const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 
 /// A network whose streams go through TLS.
 pub(crate) struct Secured {
@@ -43,7 +46,8 @@ impl Secured {
 
 impl Network for Secured {
     fn bind(&self, addr: SocketAddr) -> Binding {
-        let (binding, tls) = (self.inner.bind(addr), self.tls.clone());
+        let binding = self.inner.bind(addr);
+        let tls = self.tls.clone();
         Box::pin(async move {
             let inner = binding.await?;
             Ok(Arc::new(SecuredEndpoint { inner, tls }) as Arc<dyn Endpoint>)
@@ -103,13 +107,15 @@ impl Endpoint for SecuredEndpoint {
 
     fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<io::Result<(Box<dyn Connection>, SocketAddr)>> {
         let (stream, from) = ready!(self.inner.poll_accept(cx))?;
-        let raw = raw(stream);
-        let (acceptor, how) = self.tls.server();
-        let stage = match how {
-            TlsUse::Required => Stage::Handshaking(Box::new(acceptor.accept(raw).into_fallible())),
-            TlsUse::Allowed | TlsUse::Preferred => Stage::Detecting(Some((raw, acceptor))),
+        let stream = peekable(stream);
+
+        let (acceptor, tls_use) = self.tls.server();
+        let stage = match tls_use {
+            TlsUse::Required => Stage::start_handshake(&acceptor, stream),
+            TlsUse::Allowed | TlsUse::Preferred => Stage::Detecting(Some((stream, acceptor))),
         };
-        Poll::Ready(Ok((Box::new(TlsConnection { stage, with: canonical(from) }), from)))
+        let connection = Box::new(TlsConnection { stage, peer: canonical(from) });
+        Poll::Ready(Ok((connection, from)))
     }
 
     fn dial(&self, to: SocketAddr) -> Dialing {
@@ -130,61 +136,75 @@ impl Endpoint for SecuredEndpoint {
 }
 
 impl SecuredEndpoint {
+    /// Extends a dial with the client's TLS handshake, unless this node dials in plaintext.
     fn handshake(&self, dialing: Dialing, to: SocketAddr) -> Dialing {
         let tls = self.tls.clone();
         Box::pin(async move {
             let stream = dialing.await?;
-            let Some((config, name)) = tls.client(to) else { return Ok(stream) };
-            let stream = TlsConnector::from(config).connect(name, raw(stream)).await;
-            let stream = stream.map_err(|error| to_tls_fault(error, to, true))?;
-            let stage = Stage::Open(Box::new(TlsStream::Client(stream)));
-            Ok(Box::new(TlsConnection { stage, with: to }) as Box<dyn Connection>)
+            let Some((config, server_name)) = tls.client(to) else { return Ok(stream) };
+
+            let result = TlsConnector::from(config).connect(server_name, peekable(stream)).await;
+            let tls_stream = result.map_err(|error| to_tls_fault(error, to, Phase::Handshake))?;
+
+            let stage = Stage::Open(Box::new(TlsStream::Client(tls_stream)));
+            Ok(Box::new(TlsConnection { stage, peer: to }) as Box<dyn Connection>)
         })
     }
 }
 
 /// A stream of the inner network, wrapped in a one-byte read buffer. The buffer allows peeking at the first
 /// byte, which distinguishes TLS from plaintext.
-type Raw = BufReader<Box<dyn Connection>>;
+type PeekableStream = BufReader<Box<dyn Connection>>;
 
-fn raw(stream: Box<dyn Connection>) -> Raw {
+fn peekable(stream: Box<dyn Connection>) -> PeekableStream {
     BufReader::with_capacity(1, stream)
 }
 
+/// How far the TLS setup of a stream has progressed. The module's documentation shows the transitions.
 enum Stage {
     /// The connection is waiting for its first byte, which shows whether the peer uses TLS. The value is
     /// `None` only during the transition to the next stage.
-    Detecting(Option<(Raw, TlsAcceptor)>),
-    Plain(Raw),
-    Handshaking(Box<FallibleAccept<Raw>>),
-    Open(Box<TlsStream<Raw>>),
-    Failed(Raw),
+    Detecting(Option<(PeekableStream, TlsAcceptor)>),
+    Plain(PeekableStream),
+    Handshaking(Box<FallibleAccept<PeekableStream>>),
+    Open(Box<TlsStream<PeekableStream>>),
+    Failed(PeekableStream),
+}
+
+impl Stage {
+    fn start_handshake(acceptor: &TlsAcceptor, stream: PeekableStream) -> Self {
+        let handshake = acceptor.accept(stream).into_fallible();
+        Self::Handshaking(Box::new(handshake))
+    }
 }
 
 struct TlsConnection {
     stage: Stage,
-    with: SocketAddr,
+    peer: SocketAddr,
 }
 
 impl TlsConnection {
-    /// Drives the TLS handshake to completion.
+    /// Drives an accepted stream through the stages `Detecting` and `Handshaking`. Does nothing in other stages.
     fn poll_open(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if let Stage::Detecting(first) = &mut self.stage {
-            let Some((raw, _)) = first else { return Poll::Ready(Err(io::ErrorKind::NotConnected.into())) };
-            let is_tls = ready!(Pin::new(raw).poll_fill_buf(cx))?.first() == Some(&HANDSHAKE);
-            let Some((raw, acceptor)) = first.take() else { return Poll::Pending };
-            self.stage = if is_tls {
-                Stage::Handshaking(Box::new(acceptor.accept(raw).into_fallible()))
-            } else {
-                Stage::Plain(raw)
+        if let Stage::Detecting(parts) = &mut self.stage {
+            let Some((stream, _)) = parts else {
+                return Poll::Ready(Err(io::ErrorKind::NotConnected.into()));
             };
+            let peeked = ready!(Pin::new(stream).poll_fill_buf(cx))?;
+            let is_tls = peeked.first() == Some(&TLS_HANDSHAKE_BYTE);
+
+            let Some((stream, acceptor)) = parts.take() else { return Poll::Pending };
+            self.stage =
+                if is_tls { Stage::start_handshake(&acceptor, stream) } else { Stage::Plain(stream) };
         }
-        if let Stage::Handshaking(accept) = &mut self.stage {
-            match ready!(Pin::new(accept).poll(cx)) {
-                Ok(stream) => self.stage = Stage::Open(Box::new(TlsStream::Server(stream))),
-                Err((error, raw)) => {
-                    self.stage = Stage::Failed(raw);
-                    return Poll::Ready(Err(to_tls_fault(error, self.with, true)));
+
+        if let Stage::Handshaking(handshake) = &mut self.stage {
+            match ready!(Pin::new(handshake).poll(cx)) {
+                Ok(tls_stream) => self.stage = Stage::Open(Box::new(TlsStream::Server(tls_stream))),
+                Err((error, stream)) => {
+                    self.stage = Stage::Failed(stream);
+                    let fault = to_tls_fault(error, self.peer, Phase::Handshake);
+                    return Poll::Ready(Err(fault));
                 }
             }
         }
@@ -193,10 +213,10 @@ impl TlsConnection {
 
     /// Returns the stream that carries application data. This stream is available if the TLS handshake is
     /// complete, or if the connection is plaintext. Otherwise, the method fails with `NotConnected`.
-    fn open(&mut self) -> io::Result<Pin<&mut dyn Connection>> {
+    fn data_stream(&mut self) -> io::Result<Pin<&mut dyn Connection>> {
         match &mut self.stage {
             Stage::Open(stream) => Ok(Pin::new(&mut **stream)),
-            Stage::Plain(raw) => Ok(Pin::new(raw)),
+            Stage::Plain(stream) => Ok(Pin::new(stream)),
             _ => Err(io::ErrorKind::NotConnected.into()),
         }
     }
@@ -208,23 +228,24 @@ impl AsyncRead for TlsConnection {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if let Stage::Failed(raw) = &mut self.stage {
+        if let Stage::Failed(stream) = &mut self.stage {
             // The caller can drain the stream, but the unauthenticated bytes are zeroed.
-            let before = buf.filled().len();
-            let read = ready!(Pin::new(raw).poll_read(cx, buf));
-            buf.filled_mut()[before..].fill(0);
-            return Poll::Ready(read);
+            let filled_before = buf.filled().len();
+            let result = ready!(Pin::new(stream).poll_read(cx, buf));
+            buf.filled_mut()[filled_before..].fill(0);
+            return Poll::Ready(result);
         }
+
         ready!(self.poll_open(cx))?;
-        let with = self.with;
-        self.open()?.poll_read(cx, buf).map_err(|error| to_tls_fault(error, with, false))
+        let polled = self.data_stream()?.poll_read(cx, buf);
+        polled.map_err(|error| to_tls_fault(error, self.peer, Phase::Data))
     }
 }
 
 impl AsyncWrite for TlsConnection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         ready!(self.poll_open(cx))?;
-        self.open()?.poll_write(cx, buf)
+        self.data_stream()?.poll_write(cx, buf)
     }
 
     fn poll_write_vectored(
@@ -233,7 +254,7 @@ impl AsyncWrite for TlsConnection {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         ready!(self.poll_open(cx))?;
-        self.open()?.poll_write_vectored(cx, bufs)
+        self.data_stream()?.poll_write_vectored(cx, bufs)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -241,19 +262,19 @@ impl AsyncWrite for TlsConnection {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if let Stage::Failed(raw) = &mut self.stage {
-            return Pin::new(raw).poll_flush(cx);
+        if let Stage::Failed(stream) = &mut self.stage {
+            return Pin::new(stream).poll_flush(cx);
         }
         ready!(self.poll_open(cx))?;
-        self.open()?.poll_flush(cx)
+        self.data_stream()?.poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if let Stage::Failed(raw) = &mut self.stage {
-            return Pin::new(raw).poll_shutdown(cx);
+        if let Stage::Failed(stream) = &mut self.stage {
+            return Pin::new(stream).poll_shutdown(cx);
         }
         ready!(self.poll_open(cx))?;
-        self.open()?.poll_shutdown(cx)
+        self.data_stream()?.poll_shutdown(cx)
     }
 }
 
@@ -261,28 +282,44 @@ impl AsyncWrite for TlsConnection {
 /// stream was not truncated.
 impl Drop for TlsConnection {
     fn drop(&mut self) {
-        if let Stage::Open(stream) = &mut self.stage {
-            let shutdown = std::future::poll_fn(|cx| Pin::new(&mut *stream).poll_shutdown(cx));
-            let _ = pin!(unconstrained(shutdown)).poll(&mut Context::from_waker(Waker::noop()));
-        }
+        let Stage::Open(stream) = &mut self.stage else { return };
+
+        // The shutdown is polled only once, so tokio's cooperative scheduling must not postpone it.
+        let shutdown = std::future::poll_fn(|cx| Pin::new(&mut *stream).poll_shutdown(cx));
+        let shutdown = pin!(unconstrained(shutdown));
+        let mut cx = Context::from_waker(Waker::noop());
+        let _ = shutdown.poll(&mut cx);
     }
 }
 
+/// The part of a connection's life in which an error occurred.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Handshake,
+    Data,
+}
+
 /// Converts a TLS error into a [`TlsFault`]. Errors of the inner network are returned unchanged.
-fn to_tls_fault(error: io::Error, with: SocketAddr, handshake: bool) -> io::Error {
-    let kind = match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
-        Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) if handshake => TlsFaultKind::NoTls,
-        Some(why @ (Error::InvalidCertificate(_) | Error::NoCertificatesPresented)) => {
-            TlsFaultKind::Certificate(logs::text(why).to_string())
+fn to_tls_fault(error: io::Error, peer: SocketAddr, phase: Phase) -> io::Error {
+    let is_handshake = phase == Phase::Handshake;
+    let tls_error = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
+    let kind = match tls_error {
+        Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) if is_handshake => {
+            TlsFaultKind::NoTls
+        }
+        Some(cause @ (Error::InvalidCertificate(_) | Error::NoCertificatesPresented)) => {
+            TlsFaultKind::Certificate(logs::text(cause).to_string())
         }
         Some(Error::AlertReceived(alert)) => TlsFaultKind::Alert(format!("{alert:?}")),
-        Some(why) => TlsFaultKind::Broken(logs::text(why).to_string()),
+        Some(cause) => TlsFaultKind::Broken(logs::text(cause).to_string()),
         None if error.kind() == io::ErrorKind::UnexpectedEof => TlsFaultKind::Cut,
         None => return error,
     };
-    let linger = handshake && !matches!(kind, TlsFaultKind::Alert(_) | TlsFaultKind::Cut);
+
+    let is_ended_by_peer = matches!(kind, TlsFaultKind::Alert(_) | TlsFaultKind::Cut);
+    let fault = TlsFault { with: peer, kind, linger: is_handshake && !is_ended_by_peer };
     // Avoid `UnexpectedEof`, which callers treat as an ordinary early close by the peer.
-    io::Error::new(io::ErrorKind::InvalidData, TlsFault { with, kind, linger })
+    io::Error::new(io::ErrorKind::InvalidData, fault)
 }
 
 #[cfg(test)]
@@ -294,8 +331,8 @@ mod tests {
     #[tokio::test]
     async fn tls_stream_reads_zeros_and_writes_nothing_after_a_failed_handshake() {
         let (stream, mut peer) = duplex(1000);
-        let with = ([10, 0, 0, 1], 1).into();
-        let mut stream = TlsConnection { stage: Stage::Failed(raw(Box::new(stream))), with };
+        let stage = Stage::Failed(peekable(Box::new(stream)));
+        let mut stream = TlsConnection { stage, peer: ([10, 0, 0, 1], 1).into() };
         peer.write_all(b"secret").await.unwrap();
         let mut received = [1; 6];
         assert_eq!(stream.read_exact(&mut received).await.unwrap(), 6);

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use memberlist_protocol::membership::{Member, NodeId, canonical};
 
-use super::state::{ByteBudget, CloseScope, Direction, FaultTable, Rules};
+use super::state::{ByteBudget, CloseScope, Direction, FaultTable, OpenStream, Rules};
 use crate::network::link::Link;
 
 /// A function that looks up a member by name. The trait bounds keep [`Faults`] unwind-safe, which is part of
 /// its public API.
-pub(crate) type Find = dyn Fn(&str) -> Option<Arc<Member>> + Send + Sync + UnwindSafe + RefUnwindSafe;
+pub(crate) type FindMember = dyn Fn(&str) -> Option<Arc<Member>> + Send + Sync + UnwindSafe + RefUnwindSafe;
 
 /// A handle for injecting faults between a node and its peers. Clones share the same faults. See the
 /// [`faulty`](super) module for an overview.
@@ -68,9 +68,9 @@ pub(crate) type Find = dyn Fn(&str) -> Option<Arc<Member>> + Send + Sync + Unwin
 /// ```
 #[derive(Clone)]
 pub struct Faults {
-    pub(super) shared: Arc<FaultTable>,
+    pub(super) table: Arc<FaultTable>,
     /// Looks up a member by name in the node's view.
-    find: Option<Arc<Find>>,
+    find_member: Option<Arc<FindMember>>,
 }
 
 impl std::fmt::Debug for Faults {
@@ -156,13 +156,13 @@ impl Whom for Everyone {
 
 impl Faults {
     pub(super) fn new(seed: u64) -> Self {
-        Self { shared: Arc::new(FaultTable::new(seed)), find: None }
+        Self { table: Arc::new(FaultTable::new(seed)), find_member: None }
     }
 
-    /// Returns a new handle that controls the same faults as this one. The new handle uses `find` to resolve
+    /// Returns a new handle that controls the same faults as this one. The new handle uses `find_member` to resolve
     /// peer names.
-    pub(crate) fn of(&self, find: Arc<Find>) -> Self {
-        Self { shared: self.shared.clone(), find: Some(find) }
+    pub(crate) fn of(&self, find_member: Arc<FindMember>) -> Self {
+        Self { table: self.table.clone(), find_member: Some(find_member) }
     }
 
     /// Partitions the node from a peer in both directions. Datagrams are dropped, streams stall without an
@@ -171,8 +171,8 @@ impl Faults {
     /// # Errors
     /// Returns [`NoSuchPeer`] if the peer is not in the node's view.
     #[doc(alias = "partition")]
-    pub fn cut<W: Whom + ?Sized>(&self, who: &W) -> Result<(), NoSuchPeer> {
-        self.with(who)?.cut();
+    pub fn cut<W: Whom + ?Sized>(&self, target: &W) -> Result<(), NoSuchPeer> {
+        self.with(target)?.cut();
         Ok(())
     }
 
@@ -183,8 +183,8 @@ impl Faults {
     ///
     /// # Errors
     /// Returns [`NoSuchPeer`] if the peer is not in the node's view.
-    pub fn heal<W: Whom + ?Sized>(&self, who: &W) -> Result<(), NoSuchPeer> {
-        self.with(who)?.heal();
+    pub fn heal<W: Whom + ?Sized>(&self, target: &W) -> Result<(), NoSuchPeer> {
+        self.with(target)?.heal();
         Ok(())
     }
 
@@ -193,8 +193,8 @@ impl Faults {
     ///
     /// # Errors
     /// Returns [`NoSuchPeer`] if the peer is not in the node's view.
-    pub fn pause<W: Whom + ?Sized>(&self, who: &W) -> Result<(), NoSuchPeer> {
-        self.with(who)?.change(|rules| rules.paused = true);
+    pub fn pause<W: Whom + ?Sized>(&self, target: &W) -> Result<(), NoSuchPeer> {
+        self.with(target)?.change_rules(|rules| rules.is_paused = true);
         Ok(())
     }
 
@@ -202,8 +202,8 @@ impl Faults {
     ///
     /// # Errors
     /// Returns [`NoSuchPeer`] if the peer is not in the node's view.
-    pub fn resume<W: Whom + ?Sized>(&self, who: &W) -> Result<(), NoSuchPeer> {
-        self.with(who)?.change(|rules| rules.paused = false);
+    pub fn resume<W: Whom + ?Sized>(&self, target: &W) -> Result<(), NoSuchPeer> {
+        self.with(target)?.change_rules(|rules| rules.is_paused = false);
         Ok(())
     }
 
@@ -211,52 +211,61 @@ impl Faults {
     ///
     /// # Errors
     /// Returns [`NoSuchPeer`] if the peer is not in the node's view.
-    pub fn with<W: Whom + ?Sized>(&self, who: &W) -> Result<Way, NoSuchPeer> {
-        self.way(who, &Direction::BOTH)
+    pub fn with<W: Whom + ?Sized>(&self, target: &W) -> Result<Way, NoSuchPeer> {
+        self.select(target, &Direction::BOTH)
     }
 
     /// Selects the traffic from the node to a peer.
     ///
     /// # Errors
     /// Returns [`NoSuchPeer`] if the peer is not in the node's view.
-    pub fn to<W: Whom + ?Sized>(&self, who: &W) -> Result<Way, NoSuchPeer> {
-        self.way(who, &[Direction::To])
+    pub fn to<W: Whom + ?Sized>(&self, target: &W) -> Result<Way, NoSuchPeer> {
+        self.select(target, &[Direction::Outbound])
     }
 
     /// Selects the traffic from a peer to the node.
     ///
     /// # Errors
     /// Returns [`NoSuchPeer`] if the peer is not in the node's view.
-    pub fn from<W: Whom + ?Sized>(&self, who: &W) -> Result<Way, NoSuchPeer> {
-        self.way(who, &[Direction::From])
+    pub fn from<W: Whom + ?Sized>(&self, target: &W) -> Result<Way, NoSuchPeer> {
+        self.select(target, &[Direction::Inbound])
     }
 
     /// Returns counters of the faults injected so far.
     #[must_use]
     pub fn stats(&self) -> FaultStats {
-        self.shared.with(|state| state.stats)
+        self.table.with_state(|state| state.stats)
     }
 
-    /// Records that the stream accepted from the source address `seen` belongs to `peer`. Then waits until no
-    /// fault blocks incoming streams from that peer.
-    pub(crate) async fn met(&self, seen: SocketAddr, peer: SocketAddr) {
-        self.shared.register_peer(seen, peer).await;
+    /// Records that the stream accepted from the address `source` belongs to `peer`. Then waits until no fault
+    /// blocks incoming streams from that peer.
+    pub(crate) async fn met(&self, source: SocketAddr, peer: SocketAddr) {
+        self.table.register_peer(source, peer).await;
     }
 
-    fn way<W: Whom + ?Sized>(&self, who: &W, ways: &'static [Direction]) -> Result<Way, NoSuchPeer> {
-        let peer = match who.place() {
+    fn select<W: Whom + ?Sized>(
+        &self,
+        target: &W,
+        directions: &'static [Direction],
+    ) -> Result<Way, NoSuchPeer> {
+        let peer = match target.place() {
             Place::Anywhere => None,
             Place::At(addr) => Some(addr),
-            Place::Of(id) => Some(self.addr_of_instance(&id).ok_or_else(|| NoSuchPeer(id.to_string()))?),
+            Place::Of(id) => {
+                let addr = self.addr_of_instance(&id).ok_or_else(|| NoSuchPeer(id.to_string()))?;
+                Some(addr)
+            }
             Place::Named(name) => {
-                Some(self.member(&name).ok_or_else(|| NoSuchPeer(format!("{name:?}")))?.addr)
+                let member = self.member(&name).ok_or_else(|| NoSuchPeer(format!("{name:?}")))?;
+                Some(member.addr)
             }
         };
-        Ok(Way { shared: self.shared.clone(), peer: peer.map(canonical), ways })
+        Ok(Way { table: self.table.clone(), peer: peer.map(canonical), directions })
     }
 
     fn member(&self, name: &str) -> Option<Arc<Member>> {
-        self.find.as_ref()?(name)
+        let find_member = self.find_member.as_ref()?;
+        find_member(name)
     }
 
     /// Returns the address of the peer with this ID.
@@ -265,12 +274,12 @@ impl Faults {
     /// returns the address that the peer had when a fault was last set for it.
     fn addr_of_instance(&self, id: &NodeId) -> Option<SocketAddr> {
         let member = self.member(id.name()).filter(|member| member.id == *id);
-        self.shared.with(|state| match member {
+        self.table.with_state(|state| match member {
             Some(member) => {
-                state.named.insert(id.clone(), member.addr);
+                state.last_known_addrs.insert(id.clone(), member.addr);
                 Some(member.addr)
             }
-            None => state.named.get(id).copied(),
+            None => state.last_known_addrs.get(id).copied(),
         })
     }
 }
@@ -283,27 +292,28 @@ impl Faults {
 #[must_use = "selecting a direction does not inject a fault"]
 #[doc(alias = "direction")]
 pub struct Way {
-    shared: Arc<FaultTable>,
+    table: Arc<FaultTable>,
+    /// The peer's address, or `None` for [`Everyone`].
     peer: Option<SocketAddr>,
-    ways: &'static [Direction],
+    directions: &'static [Direction],
 }
 
 impl Way {
-    fn change(&self, change: impl FnMut(&mut Rules)) -> &Self {
-        self.shared.change(|state| state.set(self.peer, self.ways, change));
+    fn change_rules(&self, modify: impl FnMut(&mut Rules)) -> &Self {
+        self.table.change(|state| state.change_rules(self.peer, self.directions, modify));
         self
     }
 
     /// Blocks all traffic, as in a partition. Datagrams are dropped, and streams stall without an error.
     /// Dials wait even if only one direction is cut, because a dial needs both a request and a response.
     pub fn cut(&self) -> &Self {
-        self.change(|rules| rules.link.cut = true)
+        self.change_rules(|rules| rules.link.cut = true)
     }
 
     /// Stalls streams, as if the receiving process were hung. Writes succeed until the buffers are full.
     /// Datagrams and dials still pass.
     pub fn stall(&self) -> &Self {
-        self.change(|rules| rules.link.mute = true)
+        self.change_rules(|rules| rules.link.mute = true)
     }
 
     /// Delays each datagram and each stream chunk by a duration drawn uniformly from `range`.
@@ -311,29 +321,29 @@ impl Way {
     /// If the range is empty, the delay is always `range.start`. At most 4,096 datagrams can be delayed at a
     /// time. Further datagrams are dropped and counted.
     pub fn delay(&self, range: Range<Duration>) -> &Self {
-        self.change(|rules| rules.link.latency = range.clone())
+        self.change_rules(|rules| rules.link.latency = range.clone())
     }
 
     /// Sets the probability that a datagram is lost, from 0 to 1.
     pub fn loss(&self, probability: f64) -> &Self {
-        self.change(|rules| rules.link.loss = probability)
+        self.change_rules(|rules| rules.link.loss = probability)
     }
 
     /// Sets the probability that a datagram is duplicated, from 0 to 1.
     pub fn duplicate(&self, probability: f64) -> &Self {
-        self.change(|rules| rules.link.duplicate = probability)
+        self.change_rules(|rules| rules.link.duplicate = probability)
     }
 
     /// Applies all faults of a [`Link`], such as burst loss, corrupted datagrams and refused dials.
     ///
     /// [`Link::segment_loss`] and [`Link::reset`] are ignored. Use [`reset`](Self::reset) to break streams.
     pub fn set_link(&self, link: &Link) -> &Self {
-        self.change(|rules| rules.link = link.clone())
+        self.change_rules(|rules| rules.link = link.clone())
     }
 
     /// Limits each stream to `bytes` bytes per second.
     pub fn throttle(&self, bytes: NonZeroU64) -> &Self {
-        self.change(|rules| rules.rate = Some(bytes))
+        self.change_rules(|rules| rules.rate = Some(bytes))
     }
 
     /// Removes the faults in the selected directions.
@@ -341,11 +351,12 @@ impl Way {
     /// If the target is [`Everyone`] and both directions are selected, this method removes all faults. That
     /// includes faults that were set for specific peers.
     pub fn heal(&self) -> &Self {
-        if self.peer.is_none() && self.ways.len() == 2 {
-            self.shared.change(|state| state.clear());
+        let selects_all_traffic = self.peer.is_none() && self.directions == Direction::BOTH;
+        if selects_all_traffic {
+            self.table.change(|state| state.clear());
             return self;
         }
-        self.change(|rules| *rules = Rules::default())
+        self.change_rules(|rules| *rules = Rules::default())
     }
 
     /// Resets the open streams to and from the selected peer, regardless of the selected direction. Returns
@@ -354,30 +365,32 @@ impl Way {
     /// Local reads and writes fail with [`ConnectionReset`](std::io::ErrorKind::ConnectionReset). The peer
     /// sees either end-of-stream or a reset, depending on how the operating system closes the socket.
     pub fn reset(&self) -> usize {
-        self.shared.change(|state| state.streams_with(self.peer).map(|open| open.reset = true).count())
+        self.change_streams(|stream| stream.is_reset = true)
     }
 
     /// Closes each open stream after `bytes` more bytes have been transferred in the selected direction. Both
     /// sides then see end-of-stream. Returns the number of affected streams.
     pub fn truncate(&self, bytes: u64) -> usize {
-        self.limit(bytes, CloseScope::Stream)
+        self.set_budget(ByteBudget { remaining: bytes, scope: CloseScope::Stream })
     }
 
     /// Closes the selected direction of the open streams, and leaves the opposite direction open. Returns the
     /// number of affected streams.
     pub fn half_close(&self) -> usize {
-        self.limit(0, CloseScope::Direction)
+        self.set_budget(ByteBudget { remaining: 0, scope: CloseScope::Direction })
     }
 
-    fn limit(&self, left: u64, ends: CloseScope) -> usize {
-        self.shared.change(|state| {
-            let limited = state.streams_with(self.peer).map(|open| {
-                for way in self.ways {
-                    open.budgets[*way as usize] = Some(ByteBudget { left, ends });
-                }
-            });
-            limited.count()
+    fn set_budget(&self, budget: ByteBudget) -> usize {
+        self.change_streams(|stream| {
+            for &direction in self.directions {
+                stream.budgets[direction as usize] = Some(budget);
+            }
         })
+    }
+
+    /// Calls `modify` on each open stream of the selected peer. Returns the number of those streams.
+    fn change_streams(&self, modify: impl Fn(&mut OpenStream)) -> usize {
+        self.table.change(|state| state.change_streams(self.peer, modify))
     }
 }
 

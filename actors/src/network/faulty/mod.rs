@@ -25,14 +25,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::SystemTime;
 
 use memberlist_protocol::internal::lock;
 use memberlist_protocol::membership::canonical;
 use tokio::time::{Sleep, sleep_until};
 
-use crate::network::{Binding, Connection, Dialing, Endpoint, Host, Network, copy};
+use crate::network::{Binding, Connection, Dialing, Endpoint, Host, Network, copy_datagram};
 
 mod datagrams;
 mod handle;
@@ -43,12 +43,12 @@ mod tests;
 mod wire;
 
 pub use handle::{Everyone, FaultStats, Faults, NoSuchPeer, Place, Way, Whom};
-use state::{Direction, FaultTable, Wakers};
+use state::{Direction, FaultTable, Origin, Wakers};
 use stream::FaultyStream;
 
 /// Maximum number of incoming datagrams that one `try_recv` call may drop or delay. At this limit, the call
 /// returns `WouldBlock`.
-const DROPPED_PER_CALL: usize = 64;
+const MAX_DROPPED_PER_CALL: usize = 64;
 
 /// A wrapper that injects faults into another network.
 ///
@@ -74,13 +74,14 @@ impl<N: Network> Faulty<N> {
 
 impl<N: Network> Network for Faulty<N> {
     fn bind(&self, addr: SocketAddr) -> Binding {
-        let (binding, shared) = (self.inner.bind(addr), self.faults.shared.clone());
+        let binding = self.inner.bind(addr);
+        let table = self.faults.table.clone();
         Box::pin(async move {
             let inner = binding.await?;
-            let slot = Arc::<Wakers>::default();
-            let id = shared.with(|state| state.bind(slot.clone()));
-            Ok(Arc::new(FaultyEndpoint { inner, shared, slot, id, timer: Mutex::default() })
-                as Arc<dyn Endpoint>)
+            let wakers = Arc::<Wakers>::default();
+            let id = table.with_state(|state| state.add_endpoint(wakers.clone()));
+            let endpoint = FaultyEndpoint { inner, table, wakers, id, timer: Mutex::default() };
+            Ok(Arc::new(endpoint) as Arc<dyn Endpoint>)
         })
     }
 
@@ -107,8 +108,8 @@ impl<N: Network> Network for Faulty<N> {
 
 struct FaultyEndpoint {
     inner: Arc<dyn Endpoint>,
-    shared: Arc<FaultTable>,
-    slot: Arc<Wakers>,
+    table: Arc<FaultTable>,
+    wakers: Arc<Wakers>,
     id: u64,
     /// Fires when the next delayed datagram is due.
     timer: Mutex<Option<Pin<Box<Sleep>>>>,
@@ -116,30 +117,36 @@ struct FaultyEndpoint {
 
 impl Drop for FaultyEndpoint {
     fn drop(&mut self) {
-        self.shared.with(|state| state.endpoints.remove(&self.id));
+        self.table.with_state(|state| state.endpoints.remove(&self.id));
     }
 }
 
 impl FaultyEndpoint {
     fn is_fault_free(&self) -> bool {
-        !self.shared.active.load(Relaxed)
+        !self.table.is_active.load(Relaxed)
     }
 
     /// Sends or delivers the datagrams whose delay has elapsed. Arranges for the task in `cx` to be woken
     /// when the next delay elapses.
-    fn run_delayed(&self, cx: &mut Context<'_>) {
+    fn release_delayed(&self, cx: &mut Context<'_>) {
         loop {
             let now = tokio::time::Instant::now();
-            let (out, next) = self.shared.with(|state| state.late(self.id, now));
-            for (datagram, to) in out {
-                if self.inner.try_send(&datagram, to).is_err() {
-                    self.shared.with(|state| state.stats.overflowed += 1);
+            let (outbound, next_due) = self.table.with_state(|state| {
+                let outbound = state.release_due(self.id, now);
+                (outbound, state.next_due(self.id))
+            });
+            for (datagram, to) in outbound {
+                let result = self.inner.try_send(&datagram, to);
+                if result.is_err() {
+                    self.table.with_state(|state| state.stats.overflowed += 1);
                 }
             }
+
             let mut timer = lock(&self.timer);
-            *timer = next.map(|due| Box::pin(sleep_until(due)));
-            // A timer wakes the task only if it was polled before it expired.
-            if timer.as_mut().is_none_or(|timer| timer.as_mut().poll(cx).is_pending()) {
+            *timer = next_due.map(|due| Box::pin(sleep_until(due)));
+            let Some(sleep) = timer.as_mut() else { return };
+            // A timer that has already expired will not wake the task, so the loop must handle its datagram.
+            if sleep.as_mut().poll(cx).is_pending() {
                 return;
             }
         }
@@ -157,19 +164,23 @@ impl Endpoint for FaultyEndpoint {
 
     fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.is_fault_free() {
-            let ready = self.inner.poll_readable(cx);
-            if ready.is_ready() {
-                return ready;
+            let polled = self.inner.poll_readable(cx);
+            if polled.is_ready() {
+                return polled;
             }
-            self.slot.wait(Direction::From, cx);
+            // Check again, because a fault that was set before the waker was stored has not woken this task.
+            self.wakers.register(Direction::Inbound, cx);
             if self.is_fault_free() {
                 return Poll::Pending;
             }
         }
-        self.slot.wait(Direction::From, cx);
-        self.run_delayed(cx);
-        self.shared.run_lingering(cx);
-        if self.shared.with(|state| state.has_ready(self.id)) {
+
+        // The network has no task of its own, so the reading task also moves the traffic that faults have held back.
+        self.wakers.register(Direction::Inbound, cx);
+        self.release_delayed(cx);
+        self.table.send_lingering(cx);
+
+        if self.table.with_state(|state| state.has_readable(self.id)) {
             return Poll::Ready(Ok(()));
         }
         self.inner.poll_readable(cx)
@@ -179,14 +190,18 @@ impl Endpoint for FaultyEndpoint {
         if self.is_fault_free() {
             return self.inner.try_recv(buf);
         }
-        if let Some((datagram, from)) = self.shared.with(|state| state.take_ready(self.id)) {
-            return Ok((copy(&datagram, buf), from));
+
+        let queued = self.table.with_state(|state| state.take_readable(self.id));
+        if let Some((datagram, from)) = queued {
+            return Ok((copy_datagram(&datagram, buf), from));
         }
-        for _ in 0..DROPPED_PER_CALL {
+
+        for _ in 0..MAX_DROPPED_PER_CALL {
             let (len, from) = self.inner.try_recv(buf)?;
             // If the datagram is delayed, `poll_readable` sets its timer.
-            if let Some(datagram) = self.shared.with(|state| state.receive(self.id, &buf[..len], from)) {
-                return Ok((copy(&datagram, buf), from));
+            let immediate = self.table.with_state(|state| state.receive(self.id, &buf[..len], from));
+            if let Some(datagram) = immediate {
+                return Ok((copy_datagram(&datagram, buf), from));
             }
         }
         Err(io::ErrorKind::WouldBlock.into())
@@ -196,18 +211,24 @@ impl Endpoint for FaultyEndpoint {
         if self.is_fault_free() {
             return self.inner.try_send(datagram, to);
         }
-        let (now, is_held) = self.shared.with(|state| {
-            let held = state.stats.delayed;
-            let now = state.pass(self.id, Direction::To, datagram, to);
-            (now, state.stats.delayed > held)
+
+        let (immediate, is_delayed) = self.table.with_state(|state| {
+            let delayed_before = state.stats.delayed;
+            let immediate = state.apply_faults(self.id, Direction::Outbound, datagram, to);
+            (immediate, state.stats.delayed > delayed_before)
         });
-        if is_held {
-            self.slot.wake();
+        if is_delayed {
+            // The reading task sets the timer, in `poll_readable`.
+            self.wakers.wake_both();
         }
-        let mut sent = now.iter().map(|datagram| self.inner.try_send(datagram, to));
-        let first = sent.next().unwrap_or(Ok(()));
-        sent.for_each(drop);
-        first
+
+        // The caller sent one datagram, so failures to send a duplicate or a replay are not reported.
+        let Some((first, extras)) = immediate.split_first() else { return Ok(()) };
+        let result = self.inner.try_send(first, to);
+        for extra in extras {
+            let _ = self.inner.try_send(extra, to);
+        }
+        result
     }
 
     fn poll_writable(&self, cx: &mut Context<'_>) -> Poll<()> {
@@ -215,29 +236,43 @@ impl Endpoint for FaultyEndpoint {
     }
 
     fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<io::Result<(Box<dyn Connection>, SocketAddr)>> {
-        self.inner.poll_accept(cx).map_ok(|(stream, from)| {
-            (FaultyStream::open(&self.shared, stream, None, Some(canonical(from))), from)
-        })
+        let (stream, from) = ready!(self.inner.poll_accept(cx))?;
+        let origin = Origin::Accepted { source: canonical(from) };
+        let stream = FaultyStream::wrap(&self.table, stream, origin);
+        Poll::Ready(Ok((stream, from)))
     }
 
     fn dial(&self, to: SocketAddr) -> Dialing {
-        self.dial_and_report_source(to, Box::new(drop))
+        self.dial_and_report_source(to, Box::new(|_source| {}))
     }
 
-    fn dial_and_report_source(&self, to: SocketAddr, source: Box<dyn FnOnce(SocketAddr) + Send>) -> Dialing {
-        let (shared, inner, peer) = (self.shared.clone(), Arc::downgrade(&self.inner), canonical(to));
+    fn dial_and_report_source(
+        &self,
+        to: SocketAddr,
+        report_source: Box<dyn FnOnce(SocketAddr) + Send>,
+    ) -> Dialing {
+        let table = self.table.clone();
+        // The reference is weak, so that a waiting dial does not keep the address bound.
+        let weak_inner = Arc::downgrade(&self.inner);
+        let peer = canonical(to);
         Box::pin(async move {
-            shared.wait_for_dial(peer, Direction::To).await;
-            if shared.with(|state| state.rules(Some(peer))[Direction::To as usize].link.refuse) {
+            table.wait_for_dial(peer, Direction::Outbound).await;
+            let is_refused =
+                table.with_state(|state| state.rules(Some(peer), Direction::Outbound).link.refuse);
+            if is_refused {
                 return Err(io::ErrorKind::ConnectionRefused.into());
             }
-            // The reference is weak, so that a waiting dial does not keep the address bound.
-            let dialling =
-                inner.upgrade().ok_or(io::ErrorKind::ConnectionAborted)?.dial_and_report_source(to, source);
-            let dialled = dialling.await;
-            // The response must also get through.
-            shared.wait_for_dial(peer, Direction::From).await;
-            dialled.map(|stream| FaultyStream::open(&shared, stream, Some(peer), None))
+
+            let dialing = match weak_inner.upgrade() {
+                Some(inner) => inner.dial_and_report_source(to, report_source),
+                None => return Err(io::ErrorKind::ConnectionAborted.into()),
+            };
+            let result = dialing.await;
+
+            // The response must also get through, even if it is a refusal.
+            table.wait_for_dial(peer, Direction::Inbound).await;
+            let stream = result?;
+            Ok(FaultyStream::wrap(&table, stream, Origin::Dialled { peer }))
         })
     }
 }

@@ -1,4 +1,10 @@
 //! The rules of a faulty network, and the streams to which they apply.
+//!
+//! Endpoints and streams have a *fast path*: while no fault concerns them, they pass traffic to the inner network
+//! without locking this state.
+//!
+//! A stream *lingers* if the node drops it while a fault is still holding back its last bytes or its close. Its
+//! [`SendBuffer`] is then kept here until those have been sent.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -23,17 +29,25 @@ use crate::network::random::SeededRng;
 /// Maximum number of dropped streams that stay open in order to send their buffered bytes.
 const MAX_LINGERING: usize = 256;
 
-/// The direction of traffic, from the node's point of view.
+/// The direction of traffic, from the node's point of view. It is the index into each array that has one element
+/// per direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Direction {
     /// Traffic from this node to the peer.
-    To = 0,
+    Outbound = 0,
     /// Traffic from the peer to this node.
-    From = 1,
+    Inbound = 1,
 }
 
 impl Direction {
-    pub(super) const BOTH: [Self; 2] = [Self::To, Self::From];
+    pub(super) const BOTH: [Self; 2] = [Self::Outbound, Self::Inbound];
+
+    pub(super) fn opposite(self) -> Self {
+        match self {
+            Self::Outbound => Self::Inbound,
+            Self::Inbound => Self::Outbound,
+        }
+    }
 }
 
 /// The faults that are injected into one direction of traffic.
@@ -41,39 +55,41 @@ impl Direction {
 pub(super) struct Rules {
     pub(super) link: Link,
     /// If true, streams stall and dials wait, but datagrams pass.
-    pub(super) paused: bool,
+    pub(super) is_paused: bool,
     /// The rate limit of each stream, in bytes per second.
     pub(super) rate: Option<NonZeroU64>,
 }
 
 impl Default for Rules {
     fn default() -> Self {
-        Self { link: Link::clear(), paused: false, rate: None }
+        Self { link: Link::fault_free(), is_paused: false, rate: None }
     }
 }
 
 impl Rules {
-    /// Returns true if streams are stalled in this direction.
-    pub(super) fn hold_streams(&self) -> bool {
-        self.link.cut || self.link.mute || self.paused
+    pub(super) fn blocks_streams(&self) -> bool {
+        self.link.cut || self.link.mute || self.is_paused
     }
 
-    fn hold_dials(&self) -> bool {
-        self.link.cut || self.paused
+    fn blocks_dials(&self) -> bool {
+        self.link.cut || self.is_paused
     }
 
-    /// Returns true if stream chunks are delayed.
-    pub(super) fn delay_streams(&self) -> bool {
-        self.link.latency != Link::clear().latency
+    pub(super) fn has_latency(&self) -> bool {
+        self.link.latency != Link::fault_free().latency
+    }
+
+    fn is_fault_free(&self) -> bool {
+        *self == Self::default()
     }
 }
 
-/// A limit on how many more bytes a stream may transfer in one direction. It also specifies what is closed
-/// when the limit is reached: that direction only, or the whole stream.
+/// A limit on how many more bytes a stream may transfer in one direction.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ByteBudget {
-    pub(super) left: u64,
-    pub(super) ends: CloseScope,
+    pub(super) remaining: u64,
+    /// What is closed when no bytes remain.
+    pub(super) scope: CloseScope,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,40 +101,50 @@ pub(super) enum CloseScope {
 /// The wakers of the tasks that are waiting on an endpoint or a stream, one per direction.
 #[derive(Debug, Default)]
 pub(super) struct Wakers {
-    /// True if I/O on the stream must check the fault rules. If false, I/O goes directly to the inner stream.
+    /// True if I/O on the stream must check the fault rules. If false, I/O takes the fast path.
     pub(super) has_faults: AtomicBool,
     waiting: Mutex<[Option<Waker>; 2]>,
 }
 
 impl Wakers {
-    pub(super) fn wait(&self, direction: Direction, cx: &Context<'_>) {
+    pub(super) fn register(&self, direction: Direction, cx: &Context<'_>) {
         let mut waiting = lock(&self.waiting);
-        match &mut waiting[direction as usize] {
-            Some(known) => known.clone_from(cx.waker()),
-            none => *none = Some(cx.waker().clone()),
+        let slot = &mut waiting[direction as usize];
+        match slot {
+            Some(waker) => waker.clone_from(cx.waker()),
+            None => *slot = Some(cx.waker().clone()),
         }
     }
 
-    /// Wakes the task that is waiting for I/O in the direction opposite to `than`.
-    pub(super) fn wake_other(&self, than: Direction) {
-        let mut waiting = lock(&self.waiting);
-        let woken = waiting[1 - than as usize].take();
-        drop(waiting);
-        woken.into_iter().for_each(Waker::wake);
+    pub(super) fn wake(&self, direction: Direction) {
+        let waker = lock(&self.waiting)[direction as usize].take();
+        if let Some(waker) = waker {
+            waker.wake();
+        }
     }
 
-    pub(super) fn wake(&self) {
-        let woken = std::mem::take(&mut *lock(&self.waiting));
-        woken.into_iter().flatten().for_each(Waker::wake);
+    pub(super) fn wake_both(&self) {
+        let wakers = std::mem::take(&mut *lock(&self.waiting));
+        for waker in wakers.into_iter().flatten() {
+            waker.wake();
+        }
     }
+}
+
+/// How a stream was opened.
+#[derive(Clone, Copy)]
+pub(super) enum Origin {
+    Dialled { peer: SocketAddr },
+    Accepted { source: SocketAddr },
 }
 
 /// A stream that is open, or whose last bytes are still in flight.
 pub(super) struct OpenStream {
-    pub(super) peer: Option<SocketAddr>,
-    seen: Option<SocketAddr>,
-    pub(super) slot: Arc<Wakers>,
-    pub(super) reset: bool,
+    /// The peer's advertised address, or `None` if the peer of an accepted stream has not been identified yet.
+    peer: Option<SocketAddr>,
+    origin: Origin,
+    wakers: Arc<Wakers>,
+    pub(super) is_reset: bool,
     pub(super) budgets: [Option<ByteBudget>; 2],
 }
 
@@ -126,89 +152,74 @@ pub(super) struct OpenStream {
 #[derive(Clone, Debug, Default)]
 pub(super) struct StreamFaults {
     pub(super) rules: Rules,
-    pub(super) reset: bool,
+    pub(super) is_reset: bool,
     pub(super) budget: Option<ByteBudget>,
     /// True if all stream traffic from the peer is blocked.
     pub(super) is_inbound_blocked: bool,
 }
 
-/// The fault rules, and the endpoints and streams to which they apply.
-#[derive(Default)]
-pub(super) struct FaultState {
-    pub(super) random: SeededRng,
-    /// The default fault rules for each direction. They apply to peers that have no rules of their own.
-    all: [Rules; 2],
-    peers: SortedMap<SocketAddr, [Rules; 2]>,
-    /// The last known address of each peer for which a fault was set by `NodeId`.
-    pub(super) named: SortedMap<NodeId, SocketAddr>,
-    pub(super) streams: SortedMap<u64, OpenStream>,
-    seen: SortedMap<SocketAddr, u64>,
-    pub(super) endpoints: SortedMap<u64, EndpointQueue>,
-    /// The datagram history for each peer and direction. Burst loss and replay need this history because they
-    /// depend on earlier datagrams.
-    pub(super) histories: SortedMap<(SocketAddr, Direction), LinkHistory>,
-    lingering: VecDeque<SendBuffer>,
-    pub(super) stats: FaultStats,
-    numbers: u64,
-}
-
 /// The faults of one node, shared by its endpoints, its streams and the `Faults` handles.
 pub(super) struct FaultTable {
     /// True if any fault is set. Also true while previously delayed or blocked traffic is still pending.
-    /// While this is false, traffic passes through without locking the fault state.
-    pub(super) active: AtomicBool,
+    /// While this is false, datagrams and dials take the fast path.
+    pub(super) is_active: AtomicBool,
     state: Mutex<FaultState>,
     changed: Notify,
 }
 
 impl std::fmt::Debug for FaultTable {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("FaultTable").field("active", &self.active).finish_non_exhaustive()
+        f.debug_struct("FaultTable").field("active", &self.is_active).finish_non_exhaustive()
     }
 }
 
 impl FaultTable {
     pub(super) fn new(seed: u64) -> Self {
         let state = FaultState { random: SeededRng::new(seed), ..FaultState::default() };
-        Self { active: AtomicBool::new(false), state: Mutex::new(state), changed: Notify::new() }
+        Self { is_active: AtomicBool::new(false), state: Mutex::new(state), changed: Notify::new() }
     }
 
-    pub(super) fn with<R>(&self, act: impl FnOnce(&mut FaultState) -> R) -> R {
-        act(&mut lock(&self.state))
+    pub(super) fn with_state<R>(&self, action: impl FnOnce(&mut FaultState) -> R) -> R {
+        action(&mut lock(&self.state))
     }
 
     /// Returns a random delay for one stream chunk.
-    pub(super) fn delay(&self, rules: &Rules) -> Duration {
-        if !rules.delay_streams() {
+    pub(super) fn draw_delay(&self, rules: &Rules) -> Duration {
+        if !rules.has_latency() {
             return Duration::ZERO;
         }
-        self.with(|state| state.random.between(rules.link.latency.clone()))
+        self.with_state(|state| state.random.between(rules.link.latency.clone()))
     }
 
-    /// Calls `act` to modify the fault state, and then wakes all tasks that are waiting on the network.
-    pub(super) fn change<R>(&self, act: impl FnOnce(&mut FaultState) -> R) -> R {
-        let (result, slots, over) = self.with(|state| {
-            let result = act(state);
-            self.active.store(state.is_active(), Relaxed);
-            let mut slots = state.endpoint_slots();
-            for open in state.streams.values() {
-                open.slot.has_faults.store(true, Relaxed);
-                slots.push(open.slot.clone());
-            }
-            (result, slots, state.remove_finished_lingering())
-        });
+    /// Calls `modify` on the fault state, and then wakes all tasks that are waiting on the network.
+    pub(super) fn change<R>(&self, modify: impl FnOnce(&mut FaultState) -> R) -> R {
+        let mut state = lock(&self.state);
+        let result = modify(&mut state);
+        self.is_active.store(state.is_active(), Relaxed);
+
+        // Every stream leaves the fast path. A stream returns to it once it finds that no fault concerns it.
+        let mut all_wakers = state.endpoint_wakers();
+        for stream in state.streams.values() {
+            stream.wakers.has_faults.store(true, Relaxed);
+            all_wakers.push(stream.wakers.clone());
+        }
+        let finished_streams = state.remove_finished_lingering();
+        drop(state);
+
         self.changed.notify_waiters();
-        slots.iter().for_each(|slot| slot.wake());
-        drop(over);
+        for wakers in &all_wakers {
+            wakers.wake_both();
+        }
+        drop(finished_streams);
         result
     }
 
-    /// Waits until the predicate `free` returns true for the fault state.
-    async fn until(&self, free: impl Fn(&FaultState) -> bool) {
+    async fn wait_until(&self, condition: impl Fn(&FaultState) -> bool) {
         loop {
+            // Subscribe before checking, so that a change in between is not missed.
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
-            if self.with(|state| free(state)) {
+            if self.with_state(|state| condition(state)) {
                 return;
             }
             changed.await;
@@ -219,200 +230,265 @@ impl FaultTable {
     /// `direction`. A fault in either direction blocks a dial, because a dial needs both a request and a
     /// response.
     pub(super) async fn wait_for_dial(&self, peer: SocketAddr, direction: Direction) {
-        if !self.active.load(Relaxed) {
+        if !self.is_active.load(Relaxed) {
             return;
         }
-        let free = |state: &FaultState| {
-            let rules = state.rules(Some(peer));
-            !rules[0].hold_dials() && !rules[1].hold_dials()
+
+        let can_dial = |state: &FaultState| {
+            let [outbound, inbound] = state.rules_per_direction(Some(peer));
+            !outbound.blocks_dials() && !inbound.blocks_dials()
         };
-        self.until(free).await;
-        let rules = self.with(|state| state.rules(Some(peer))[direction as usize].clone());
-        if rules.delay_streams() {
-            sleep(self.delay(&rules)).await;
+        self.wait_until(can_dial).await;
+
+        let rules = self.with_state(|state| state.rules(Some(peer), direction).clone());
+        if rules.has_latency() {
+            sleep(self.draw_delay(&rules)).await;
         }
     }
 
-    /// Records which peer an accepted stream belongs to. Then waits until no fault blocks incoming streams
-    /// from that peer.
-    pub(super) async fn register_peer(&self, seen: SocketAddr, peer: SocketAddr) {
+    /// Records that the stream accepted from `source` belongs to `peer`. Then waits until no fault blocks incoming
+    /// streams from that peer.
+    pub(super) async fn register_peer(&self, source: SocketAddr, peer: SocketAddr) {
         let peer = canonical(peer);
-        self.with(|state| state.identify_peer(canonical(seen), peer));
-        if self.active.load(Relaxed) {
-            self.until(|state| !state.rules(Some(peer))[Direction::From as usize].hold_streams()).await;
-        }
-    }
+        self.with_state(|state| state.identify_peer(canonical(source), peer));
 
-    /// Sends the buffered bytes of streams that were dropped before all of their data had been sent.
-    pub(super) fn run_lingering(&self, cx: &mut Context<'_>) {
-        let mut wires = self.with(|state| std::mem::take(&mut state.lingering));
-        if wires.is_empty() {
-            return;
+        if self.is_active.load(Relaxed) {
+            let can_receive =
+                |state: &FaultState| !state.rules(Some(peer), Direction::Inbound).blocks_streams();
+            self.wait_until(can_receive).await;
         }
-        wires.retain_mut(|wire| !wire.poll_finished(self, cx));
-        let evicted = self.with(|state| {
-            // Streams that were dropped in the meantime go to the back of the queue.
-            wires.append(&mut state.lingering);
-            state.lingering = wires;
-            let evicted = state.evict_lingering();
-            self.active.store(state.is_active(), Relaxed);
-            evicted
-        });
-        drop(evicted);
     }
 
     /// Keeps a dropped stream until its remaining bytes have been sent.
-    pub(super) fn linger(&self, wire: SendBuffer) {
-        let (evicted, slots) = self.with(|state| {
-            state.lingering.push_back(wire);
-            self.active.store(true, Relaxed);
-            (state.evict_lingering(), state.endpoint_slots())
-        });
+    pub(super) fn linger(&self, buffer: SendBuffer) {
+        let mut state = lock(&self.state);
+        state.lingering.push_back(buffer);
+        self.is_active.store(true, Relaxed);
+        let evicted = state.evict_lingering();
+        let endpoint_wakers = state.endpoint_wakers();
+        drop(state);
+
         drop(evicted);
-        slots.iter().for_each(|slot| slot.wake());
+        // The endpoints send the bytes of lingering streams when they are polled.
+        for wakers in &endpoint_wakers {
+            wakers.wake_both();
+        }
     }
+
+    /// Sends the buffered bytes of lingering streams, and closes the streams that have finished.
+    pub(super) fn send_lingering(&self, cx: &mut Context<'_>) {
+        // The streams are taken out of the state, because sending locks the state.
+        let mut lingering = self.with_state(|state| std::mem::take(&mut state.lingering));
+        if lingering.is_empty() {
+            return;
+        }
+        lingering.retain_mut(|buffer| buffer.poll_finish(self, cx).is_pending());
+
+        // Streams that were dropped in the meantime go to the back of the queue.
+        let mut state = lock(&self.state);
+        lingering.append(&mut state.lingering);
+        state.lingering = lingering;
+        let evicted = state.evict_lingering();
+        self.is_active.store(state.is_active(), Relaxed);
+        drop(state);
+
+        drop(evicted);
+    }
+}
+
+/// The fault rules, and the endpoints and streams to which they apply.
+#[derive(Default)]
+pub(super) struct FaultState {
+    pub(super) random: SeededRng,
+    /// The fault rules for peers that have no entry in `peer_rules`.
+    default_rules: [Rules; 2],
+    peer_rules: SortedMap<SocketAddr, [Rules; 2]>,
+    /// The last known address of each peer for which a fault was set by `NodeId`.
+    pub(super) last_known_addrs: SortedMap<NodeId, SocketAddr>,
+    /// The open and the lingering streams, by ID.
+    streams: SortedMap<u64, OpenStream>,
+    /// The ID of each accepted stream, by source address.
+    accepted_streams: SortedMap<SocketAddr, u64>,
+    /// The bound endpoints, by ID.
+    pub(super) endpoints: SortedMap<u64, EndpointQueue>,
+    /// The datagram history for each peer and direction. Burst loss and replay need this history because they
+    /// depend on earlier datagrams.
+    pub(super) histories: SortedMap<(SocketAddr, Direction), LinkHistory>,
+    /// The lingering streams, oldest first.
+    lingering: VecDeque<SendBuffer>,
+    pub(super) stats: FaultStats,
+    last_id: u64,
 }
 
 impl FaultState {
     fn is_active(&self) -> bool {
-        let clear = Rules::default();
-        self.all.iter().chain(self.peers.values().flatten()).any(|rules| *rules != clear)
+        let peer_rules = self.peer_rules.values().flatten();
+        let mut all_rules = self.default_rules.iter().chain(peer_rules);
+        all_rules.any(|rules| !rules.is_fault_free())
             || self.endpoints.values().any(|queue| !queue.is_empty())
             || !self.lingering.is_empty()
     }
 
-    fn endpoint_slots(&self) -> Vec<Arc<Wakers>> {
-        self.endpoints.values().map(|bound| bound.slot.clone()).collect()
+    fn endpoint_wakers(&self) -> Vec<Arc<Wakers>> {
+        self.endpoints.values().map(|queue| queue.wakers.clone()).collect()
     }
 
-    pub(super) fn number(&mut self) -> u64 {
-        self.numbers += 1;
-        self.numbers
+    /// Returns a new ID for an endpoint, a stream or a delayed datagram.
+    pub(super) fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
     }
 
-    /// Returns the fault rules for a peer, one set per direction. Pass `None` if the peer has not been
-    /// identified yet.
-    pub(super) fn rules(&self, peer: Option<SocketAddr>) -> &[Rules; 2] {
-        peer.and_then(|peer| self.peers.get(&peer)).unwrap_or(&self.all)
+    /// Returns the fault rules for a peer. Pass `None` if the peer has not been identified yet.
+    pub(super) fn rules(&self, peer: Option<SocketAddr>, direction: Direction) -> &Rules {
+        &self.rules_per_direction(peer)[direction as usize]
+    }
+
+    fn rules_per_direction(&self, peer: Option<SocketAddr>) -> &[Rules; 2] {
+        peer.and_then(|peer| self.peer_rules.get(&peer)).unwrap_or(&self.default_rules)
     }
 
     /// Changes the fault rules for a peer, or the default rules if `peer` is `None`.
-    pub(super) fn set(
+    pub(super) fn change_rules(
         &mut self,
         peer: Option<SocketAddr>,
-        ways: &[Direction],
-        mut change: impl FnMut(&mut Rules),
+        directions: &[Direction],
+        mut modify: impl FnMut(&mut Rules),
     ) {
         let rules = match peer {
-            Some(peer) => self.peers.entry(peer).or_insert_with(|| self.all.clone()),
-            None => &mut self.all,
+            Some(peer) => self.peer_rules.entry(peer).or_insert_with(|| self.default_rules.clone()),
+            None => &mut self.default_rules,
         };
-        ways.iter().for_each(|way| change(&mut rules[*way as usize]));
+        for &direction in directions {
+            modify(&mut rules[direction as usize]);
+        }
+
         // While the default rules have no faults, fault-free entries are redundant.
-        if self.all == <[Rules; 2]>::default() {
-            let all = &self.all;
-            self.peers.retain(|_, rules| rules != all);
+        if self.default_rules.iter().all(Rules::is_fault_free) {
+            self.peer_rules.retain(|_, rules| *rules != self.default_rules);
         }
     }
 
     /// Removes all faults.
     pub(super) fn clear(&mut self) {
-        self.all = Default::default();
-        self.peers.clear();
+        self.default_rules = Default::default();
+        self.peer_rules.clear();
         self.histories.clear();
     }
 
-    pub(super) fn open(
-        &mut self,
-        peer: Option<SocketAddr>,
-        seen: Option<SocketAddr>,
-        slot: Arc<Wakers>,
-    ) -> u64 {
-        let id = self.number();
-        slot.has_faults.store(self.is_active(), Relaxed);
-        if let Some(seen) = seen {
-            self.seen.insert(seen, id);
-        }
-        self.streams.insert(id, OpenStream { peer, seen, slot, reset: false, budgets: [None; 2] });
+    /// Registers a stream, and returns its ID.
+    pub(super) fn add_stream(&mut self, origin: Origin, wakers: Arc<Wakers>) -> u64 {
+        let id = self.next_id();
+        wakers.has_faults.store(self.is_active(), Relaxed);
+
+        let peer = match origin {
+            Origin::Dialled { peer } => Some(peer),
+            Origin::Accepted { source } => {
+                self.accepted_streams.insert(source, id);
+                None
+            }
+        };
+        self.streams.insert(id, OpenStream { peer, origin, wakers, is_reset: false, budgets: [None; 2] });
         id
     }
 
-    pub(super) fn close(&mut self, id: u64) {
-        if let Some(open) = self.streams.remove(&id)
-            && let Some(seen) = open.seen
-            && self.seen.get(&seen) == Some(&id)
+    pub(super) fn remove_stream(&mut self, id: u64) {
+        let Some(stream) = self.streams.remove(&id) else { return };
+
+        // A later stream may have reused the source address.
+        if let Origin::Accepted { source } = stream.origin
+            && self.accepted_streams.get(&source) == Some(&id)
         {
-            self.seen.remove(&seen);
+            self.accepted_streams.remove(&source);
         }
     }
 
-    fn identify_peer(&mut self, seen: SocketAddr, peer: SocketAddr) {
-        let active = self.is_active();
-        if let Some(open) = self.seen.get(&seen).and_then(|id| self.streams.get_mut(id)) {
-            open.peer = Some(peer);
-            open.slot.has_faults.fetch_or(active, Relaxed);
-        }
+    fn identify_peer(&mut self, source: SocketAddr, peer: SocketAddr) {
+        let is_active = self.is_active();
+        let Some(id) = self.accepted_streams.get(&source) else { return };
+        let Some(stream) = self.streams.get_mut(id) else { return };
+
+        stream.peer = Some(peer);
+        stream.wakers.has_faults.fetch_or(is_active, Relaxed);
     }
 
-    pub(super) fn faults(&self, id: u64, direction: Direction) -> StreamFaults {
-        let Some(open) = self.streams.get(&id) else { return StreamFaults::default() };
-        let rules = self.rules(open.peer);
+    pub(super) fn stream_faults(&self, id: u64, direction: Direction) -> StreamFaults {
+        let Some(stream) = self.streams.get(&id) else { return StreamFaults::default() };
+        let rules = self.rules_per_direction(stream.peer);
         StreamFaults {
             rules: rules[direction as usize].clone(),
-            reset: open.reset,
-            budget: open.budgets[direction as usize],
-            is_inbound_blocked: rules[Direction::From as usize].hold_streams(),
+            is_reset: stream.is_reset,
+            budget: stream.budgets[direction as usize],
+            is_inbound_blocked: rules[Direction::Inbound as usize].blocks_streams(),
         }
     }
 
-    /// Deducts `len` transferred bytes from the stream's remaining byte limit in `direction`. Does nothing if
-    /// the stream has no byte limit.
-    pub(super) fn carried(&mut self, id: u64, direction: Direction, len: usize) {
-        if let Some(open) = self.streams.get_mut(&id)
-            && let Some(budget) = &mut open.budgets[direction as usize]
+    /// Deducts `len` transferred bytes from the stream's budget in `direction`, if it has one.
+    pub(super) fn charge_budget(&mut self, id: u64, direction: Direction, len: usize) {
+        if let Some(stream) = self.streams.get_mut(&id)
+            && let Some(budget) = &mut stream.budgets[direction as usize]
         {
-            budget.left = budget.left.saturating_sub(len as u64);
+            budget.remaining = budget.remaining.saturating_sub(len as u64);
         }
     }
 
     /// Lets a stream bypass the fault checks again if no faults apply to it.
     pub(super) fn enable_fast_path(&self, id: u64) {
-        let clear = Rules::default();
-        if let Some(open) = self.streams.get(&id)
-            && !open.reset
-            && open.budgets.iter().all(Option::is_none)
-            && self.rules(open.peer).iter().all(|rules| *rules == clear)
-        {
-            open.slot.has_faults.store(false, Relaxed);
+        let Some(stream) = self.streams.get(&id) else { return };
+        let is_fault_free = !stream.is_reset
+            && stream.budgets.iter().all(Option::is_none)
+            && self.rules_per_direction(stream.peer).iter().all(Rules::is_fault_free);
+        if is_fault_free {
+            stream.wakers.has_faults.store(false, Relaxed);
         }
     }
 
-    /// Returns the streams to or from `peer`, or all streams if `peer` is `None`.
-    pub(super) fn streams_with(&mut self, peer: Option<SocketAddr>) -> impl Iterator<Item = &mut OpenStream> {
-        self.streams.values_mut().filter(move |open| peer.is_none() || open.peer == peer)
+    /// Calls `modify` on each stream to or from `peer`, or on all streams if `peer` is `None`. Returns the number
+    /// of those streams.
+    pub(super) fn change_streams(
+        &mut self,
+        peer: Option<SocketAddr>,
+        modify: impl Fn(&mut OpenStream),
+    ) -> usize {
+        let mut count = 0;
+        for stream in self.streams.values_mut() {
+            if peer.is_none() || stream.peer == peer {
+                modify(stream);
+                count += 1;
+            }
+        }
+        count
     }
 
-    /// Removes and returns the dropped streams that have sent all their bytes. The caller must release the
+    /// Removes and returns the lingering streams that have sent all their bytes. The caller must release the
     /// fault state's lock before dropping the returned streams, so that they are not closed under that lock.
     fn remove_finished_lingering(&mut self) -> Vec<SendBuffer> {
-        let Self { streams, lingering, all, peers, .. } = self;
-        let mut over = Vec::new();
-        for wire in std::mem::take(lingering) {
-            let peer = streams.get(&wire.id).and_then(|open| open.peer);
-            let rules = peer.and_then(|peer| peers.get(&peer)).unwrap_or(all);
-            let held = rules[Direction::To as usize].hold_streams();
-            if held || wire.has_unsent() { lingering.push_back(wire) } else { over.push(wire) }
+        let mut finished = Vec::new();
+        for buffer in std::mem::take(&mut self.lingering) {
+            let peer = self.streams.get(&buffer.stream_id).and_then(|stream| stream.peer);
+            let is_blocked = self.rules(peer, Direction::Outbound).blocks_streams();
+            if is_blocked || buffer.has_unsent() {
+                self.lingering.push_back(buffer);
+            } else {
+                finished.push(buffer);
+            }
         }
-        over.iter().for_each(|wire| self.close(wire.id));
-        over
+
+        for buffer in &finished {
+            self.remove_stream(buffer.stream_id);
+        }
+        finished
     }
 
-    /// Removes the oldest dropped streams in excess of [`MAX_LINGERING`].
+    /// Removes and returns the oldest lingering streams in excess of [`MAX_LINGERING`]. As with
+    /// [`Self::remove_finished_lingering`], the caller must release the lock before dropping them.
     fn evict_lingering(&mut self) -> Vec<SendBuffer> {
-        let more = self.lingering.len().saturating_sub(MAX_LINGERING);
-        let evicted: Vec<_> = self.lingering.drain(..more).collect();
-        evicted.iter().for_each(|wire| self.close(wire.id));
-        self.stats.forgotten += more as u64;
+        let excess = self.lingering.len().saturating_sub(MAX_LINGERING);
+        let evicted: Vec<_> = self.lingering.drain(..excess).collect();
+        for buffer in &evicted {
+            self.remove_stream(buffer.stream_id);
+        }
+        self.stats.forgotten += excess as u64;
         evicted
     }
 }

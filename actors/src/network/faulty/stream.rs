@@ -1,5 +1,8 @@
 //! A stream wrapper that injects faults into the node's end of a connection.
 //!
+//! While no fault concerns the stream, each call takes the *fast path* directly to the inner stream. Otherwise,
+//! writes go through a [`SendBuffer`], and reads are paced or delayed.
+//!
 //! Bytes that a fault has held back are sent when the stream is next polled. This is sufficient because a
 //! node continuously polls the streams that it reads from. After the stream is dropped, its remaining bytes
 //! are sent when its endpoint is polled.
@@ -7,7 +10,6 @@
 use std::collections::VecDeque;
 use std::io;
 use std::io::IoSlice;
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -17,7 +19,7 @@ use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
-use super::state::{ByteBudget, CloseScope, Direction, FaultTable, StreamFaults, Wakers};
+use super::state::{ByteBudget, CloseScope, Direction, FaultTable, Origin, StreamFaults, Wakers};
 use super::wire::{Pacer, SendBuffer, WINDOW};
 use crate::network::Connection;
 
@@ -26,147 +28,181 @@ const READ_SIZE: usize = 16 << 10;
 
 /// A stream whose traffic is subject to faults.
 pub(super) struct FaultyStream {
-    shared: Arc<FaultTable>,
-    slot: Arc<Wakers>,
+    table: Arc<FaultTable>,
+    wakers: Arc<Wakers>,
     id: u64,
-    /// The send buffer and the inner stream. This is `None` only while the stream is being dropped.
-    wire: Option<SendBuffer>,
-    /// Incoming items that are being delayed, each with its delivery time. An item is data, an error, or an
-    /// empty buffer that marks the end of the stream.
-    incoming: VecDeque<(Instant, io::Result<Bytes>)>,
+    /// The send buffer, which owns the inner stream. This is `None` only while the stream is being dropped.
+    send_buffer: Option<SendBuffer>,
+    /// The results of reads from the inner stream that are being delayed, each with the time at which it is due.
+    incoming: VecDeque<(Instant, Incoming)>,
     /// The number of bytes in `incoming`.
-    bytes: usize,
-    pacer: Pacer,
+    incoming_len: usize,
+    read_pacer: Pacer,
+}
+
+/// The result of one read from the inner stream.
+enum Incoming {
+    Data(Bytes),
+    End,
+    Error(io::ErrorKind),
+}
+
+impl Incoming {
+    fn data_len(&self) -> usize {
+        match self {
+            Self::Data(data) => data.len(),
+            Self::End | Self::Error(_) => 0,
+        }
+    }
 }
 
 impl FaultyStream {
-    pub(super) fn open(
-        shared: &Arc<FaultTable>,
+    pub(super) fn wrap(
+        table: &Arc<FaultTable>,
         inner: Box<dyn Connection>,
-        peer: Option<SocketAddr>,
-        seen: Option<SocketAddr>,
+        origin: Origin,
     ) -> Box<dyn Connection> {
-        let slot = Arc::<Wakers>::default();
-        let id = shared.with(|state| state.open(peer, seen, slot.clone()));
-        let (shared, wire) = (shared.clone(), Some(SendBuffer::new(id, inner)));
+        let wakers = Arc::<Wakers>::default();
+        let id = table.with_state(|state| state.add_stream(origin, wakers.clone()));
         Box::new(Self {
-            shared,
-            slot,
+            table: table.clone(),
+            wakers,
             id,
-            wire,
+            send_buffer: Some(SendBuffer::new(id, inner)),
             incoming: VecDeque::new(),
-            bytes: 0,
-            pacer: Pacer::default(),
+            incoming_len: 0,
+            read_pacer: Pacer::default(),
         })
     }
 
-    fn is_fault_free(&self) -> bool {
-        !self.slot.has_faults.load(Relaxed)
+    fn has_faults(&self) -> bool {
+        self.wakers.has_faults.load(Relaxed)
+    }
+
+    fn faults(&self, direction: Direction) -> StreamFaults {
+        self.table.with_state(|state| state.stream_faults(self.id, direction))
     }
 
     fn inner(&mut self) -> Option<&mut Box<dyn Connection>> {
-        self.wire.as_mut()?.inner.as_mut()
+        self.send_buffer.as_mut()?.inner.as_mut()
     }
 
     /// Forwards an I/O call to the inner stream. If faults apply to the stream, returns `None` instead.
     ///
     /// If the inner call returns `Pending`, this method stores the task's waker. Setting a fault then wakes
     /// the task too.
-    fn pass<T>(
+    fn try_fast_path<T>(
         &mut self,
         direction: Direction,
         cx: &mut Context<'_>,
-        act: impl FnOnce(Pin<&mut Box<dyn Connection>>, &mut Context<'_>) -> Poll<T>,
+        poll: impl FnOnce(Pin<&mut Box<dyn Connection>>, &mut Context<'_>) -> Poll<T>,
     ) -> Option<Poll<T>> {
-        if !self.is_fault_free() {
+        if self.has_faults() {
             return None;
         }
-        let done = act(Pin::new(self.inner()?), cx);
-        if done.is_ready() {
-            return Some(done);
+        let inner = self.inner()?;
+        let polled = poll(Pin::new(inner), cx);
+        if polled.is_ready() {
+            return Some(polled);
         }
-        self.slot.wait(direction, cx);
-        self.is_fault_free().then_some(done)
+
+        // Check again, because a fault that was set before the waker was stored has not woken this task.
+        self.wakers.register(direction, cx);
+        if self.has_faults() { None } else { Some(Poll::Pending) }
     }
 
-    /// Sends as many buffered bytes as the fault rules allow. If no faults remain afterwards, later I/O goes
-    /// directly to the inner stream.
-    fn run(&mut self, direction: Direction, cx: &mut Context<'_>) {
-        self.slot.wait(direction, cx);
-        let Some(wire) = &mut self.wire else { return };
-        if wire.run(&self.shared, cx) {
+    /// Begins an I/O call that cannot take the fast path. Stores the task's waker, and sends as many buffered bytes
+    /// as the fault rules allow. If no faults remain afterwards, later calls take the fast path.
+    fn enter_slow_path(&mut self, direction: Direction, cx: &mut Context<'_>) {
+        self.wakers.register(direction, cx);
+        let Some(buffer) = &mut self.send_buffer else { return };
+
+        let has_progressed = buffer.send_buffered(&self.table, cx);
+        if has_progressed {
             // Another task may be waiting for buffer space.
-            self.slot.wake_other(direction);
+            self.wakers.wake(direction.opposite());
         }
-        if !wire.has_unsent() && self.incoming.is_empty() && !wire.is_closed() {
-            self.shared.with(|state| state.enable_fast_path(self.id));
+
+        let has_pending_traffic = buffer.has_unsent() || !self.incoming.is_empty();
+        if !has_pending_traffic && !buffer.is_closed() {
+            self.table.with_state(|state| state.enable_fast_path(self.id));
         }
     }
 
     /// Ensures that the next poll sends any unsent bytes, even if the faults have been removed by then.
-    fn keep_sending(&self) {
-        if self.wire.as_ref().is_some_and(SendBuffer::has_unsent) {
-            self.slot.has_faults.store(true, Relaxed);
+    fn stay_on_slow_path_if_unsent(&self) {
+        if self.send_buffer.as_ref().is_some_and(SendBuffer::has_unsent) {
+            self.wakers.has_faults.store(true, Relaxed);
         }
     }
 
-    /// Reads data from the inner stream into the `incoming` queue, and assigns each chunk a delayed delivery
-    /// time.
+    /// Reads from the inner stream into the `incoming` queue, and assigns each result a random delay.
     fn read_ahead(&mut self, faults: &StreamFaults, cx: &mut Context<'_>) {
-        let is_data = |input: &io::Result<Bytes>| input.as_ref().is_ok_and(|bytes| !bytes.is_empty());
-        while self.bytes < WINDOW && self.incoming.back().is_none_or(|(_, input)| is_data(input)) {
+        while self.incoming_len < WINDOW && !self.has_inner_ended() {
             let mut space = vec![0; READ_SIZE];
             let mut buf = ReadBuf::new(&mut space);
             let Some(inner) = self.inner() else { return };
-            let Poll::Ready(read) = Pin::new(inner).poll_read(cx, &mut buf) else { return };
-            let input = read.map(|()| Bytes::copy_from_slice(buf.filled()));
-            self.bytes += input.as_ref().map_or(0, Bytes::len);
-            let delay = self.shared.delay(&faults.rules);
+            let item = match Pin::new(inner).poll_read(cx, &mut buf) {
+                Poll::Pending => return,
+                Poll::Ready(Err(error)) => Incoming::Error(error.kind()),
+                Poll::Ready(Ok(())) if buf.filled().is_empty() => Incoming::End,
+                Poll::Ready(Ok(())) => Incoming::Data(Bytes::copy_from_slice(buf.filled())),
+            };
+
             // Order is preserved, because only the front of the queue is ever read.
-            self.incoming.push_back((Instant::now() + delay, input));
+            self.incoming_len += item.data_len();
+            let delay = self.table.draw_delay(&faults.rules);
+            self.incoming.push_back((Instant::now() + delay, item));
         }
     }
 
-    /// Reads buffered incoming data whose delay has elapsed.
-    fn poll_delayed(
+    fn has_inner_ended(&self) -> bool {
+        matches!(self.incoming.back(), Some((_, Incoming::End | Incoming::Error(_))))
+    }
+
+    /// Reads buffered incoming data whose delay has elapsed. Returns the number of bytes read.
+    fn poll_read_delayed(
         &mut self,
         faults: &StreamFaults,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<usize>> {
         self.read_ahead(faults, cx);
-        let Some((due, input)) = self.incoming.front_mut() else { return Poll::Pending };
-        let len = input.as_ref().map_or(0, |bytes| bytes.len().min(buf.remaining()));
-        let len = ready!(self.pacer.poll(Some(*due), faults, len, cx));
-        match input {
-            Ok(bytes) if !bytes.is_empty() => {
-                buf.put_slice(&bytes[..len]);
-                bytes.advance(len);
-                self.bytes -= len;
-                if bytes.is_empty() {
-                    self.incoming.pop_front();
-                }
-                Poll::Ready(Ok(len))
-            }
-            Ok(_) => Poll::Ready(Ok(0)),
-            Err(error) => Poll::Ready(Err(error.kind().into())),
+        let Some((due, item)) = self.incoming.front_mut() else { return Poll::Pending };
+        let max_len = item.data_len().min(buf.remaining());
+        let len = ready!(self.read_pacer.poll_allowance(Some(*due), faults, max_len, cx));
+
+        // An end or an error stays in the queue, so that later reads see it too.
+        let data = match item {
+            Incoming::Data(data) => data,
+            Incoming::End => return Poll::Ready(Ok(0)),
+            Incoming::Error(kind) => return Poll::Ready(Err((*kind).into())),
+        };
+
+        buf.put_slice(&data[..len]);
+        data.advance(len);
+        self.incoming_len -= len;
+        if data.is_empty() {
+            self.incoming.pop_front();
         }
+        Poll::Ready(Ok(len))
     }
 
-    /// Reads incoming data without adding a delay. The rate limit still applies.
-    fn poll_now(
+    /// Reads incoming data without adding a delay. The rate limit still applies. Returns the number of bytes read.
+    fn poll_read_undelayed(
         &mut self,
         faults: &StreamFaults,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<usize>> {
-        let len = ready!(self.pacer.poll(None, faults, buf.remaining(), cx));
+        let allowance = ready!(self.read_pacer.poll_allowance(None, faults, buf.remaining(), cx));
         let Some(inner) = self.inner() else { return Poll::Ready(Ok(0)) };
-        let mut part = ReadBuf::new(buf.initialize_unfilled_to(len));
-        ready!(Pin::new(inner).poll_read(cx, &mut part))?;
-        let read = part.filled().len();
-        buf.advance(read);
-        Poll::Ready(Ok(read))
+
+        let mut limited_buf = ReadBuf::new(buf.initialize_unfilled_to(allowance));
+        ready!(Pin::new(inner).poll_read(cx, &mut limited_buf))?;
+        let len = limited_buf.filled().len();
+        buf.advance(len);
+        Poll::Ready(Ok(len))
     }
 }
 
@@ -176,49 +212,57 @@ impl AsyncRead for FaultyStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let this = &mut *self;
-        if let Some(read) = this.pass(Direction::From, cx, |inner, cx| inner.poll_read(cx, buf)) {
-            return read;
+        if let Some(polled) = self.try_fast_path(Direction::Inbound, cx, |inner, cx| inner.poll_read(cx, buf))
+        {
+            return polled;
         }
-        this.run(Direction::From, cx);
-        let faults = this.shared.with(|state| state.faults(this.id, Direction::From));
-        if faults.reset {
+        self.enter_slow_path(Direction::Inbound, cx);
+
+        let faults = self.faults(Direction::Inbound);
+        if faults.is_reset {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
-        if let Some(ByteBudget { left: 0, ends }) = faults.budget {
-            if let (CloseScope::Stream, Some(wire)) = (ends, &mut this.wire) {
-                wire.end();
+        // An exhausted budget or a closed stream reads as the end of the stream.
+        if let Some(ByteBudget { remaining: 0, scope }) = faults.budget {
+            if scope == CloseScope::Stream
+                && let Some(buffer) = &mut self.send_buffer
+            {
+                buffer.close();
             }
             return Poll::Ready(Ok(()));
         }
-        if this.wire.as_ref().is_none_or(SendBuffer::is_closed) {
+        if self.send_buffer.as_ref().is_none_or(SendBuffer::is_closed) {
             return Poll::Ready(Ok(()));
         }
-        if faults.rules.hold_streams() {
+        if faults.rules.blocks_streams() {
             return Poll::Pending;
         }
-        let read = if faults.rules.delay_streams() || !this.incoming.is_empty() {
-            ready!(this.poll_delayed(&faults, cx, buf))?
+
+        let len = if faults.rules.has_latency() || !self.incoming.is_empty() {
+            ready!(self.poll_read_delayed(&faults, cx, buf))?
         } else {
-            ready!(this.poll_now(&faults, cx, buf))?
+            ready!(self.poll_read_undelayed(&faults, cx, buf))?
         };
-        this.pacer.carried(&faults.rules, read);
-        this.shared.with(|state| state.carried(this.id, Direction::From, read));
+        self.read_pacer.charge(&faults.rules, len);
+        self.table.with_state(|state| state.charge_budget(self.id, Direction::Inbound, len));
         Poll::Ready(Ok(()))
     }
 }
 
 impl AsyncWrite for FaultyStream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        let this = &mut *self;
-        if let Some(written) = this.pass(Direction::To, cx, |inner, cx| inner.poll_write(cx, buf)) {
-            return written;
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        if let Some(polled) =
+            this.try_fast_path(Direction::Outbound, cx, |inner, cx| inner.poll_write(cx, buf))
+        {
+            return polled;
         }
-        this.run(Direction::To, cx);
-        let Some(wire) = &mut this.wire else { return Poll::Ready(Ok(0)) };
-        let written = wire.poll_write(&this.shared, cx, buf);
-        this.keep_sending();
-        written
+        this.enter_slow_path(Direction::Outbound, cx);
+
+        let Some(buffer) = &mut this.send_buffer else { return Poll::Ready(Ok(0)) };
+        let polled = buffer.poll_write(&this.table, cx, buf);
+        this.stay_on_slow_path_if_unsent();
+        polled
     }
 
     fn poll_write_vectored(
@@ -226,52 +270,62 @@ impl AsyncWrite for FaultyStream {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let this = &mut *self;
-        if let Some(written) = this.pass(Direction::To, cx, |inner, cx| inner.poll_write_vectored(cx, bufs)) {
-            return written;
+        if let Some(polled) =
+            self.try_fast_path(Direction::Outbound, cx, |inner, cx| inner.poll_write_vectored(cx, bufs))
+        {
+            return polled;
         }
-        let first = bufs.iter().find(|buf| !buf.is_empty()).map_or(&[][..], |buf| &buf[..]);
-        Pin::new(this).poll_write(cx, first)
+
+        // The slow path writes one buffer at a time.
+        match bufs.iter().find(|buf| !buf.is_empty()) {
+            Some(buf) => self.poll_write(cx, buf),
+            None => self.poll_write(cx, &[]),
+        }
     }
 
     fn is_write_vectored(&self) -> bool {
-        let inner = self.wire.as_ref().and_then(|wire| wire.inner.as_ref());
+        let inner = self.send_buffer.as_ref().and_then(|buffer| buffer.inner.as_ref());
         inner.is_some_and(|inner| inner.is_write_vectored())
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let this = &mut *self;
-        if let Some(flushed) = this.pass(Direction::To, cx, |inner, cx| inner.poll_flush(cx)) {
-            return flushed;
+        if let Some(polled) = self.try_fast_path(Direction::Outbound, cx, |inner, cx| inner.poll_flush(cx)) {
+            return polled;
         }
+        self.enter_slow_path(Direction::Outbound, cx);
+
         // Held-back bytes count as flushed, like bytes in a kernel buffer.
-        this.run(Direction::To, cx);
         Poll::Ready(Ok(()))
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let this = &mut *self;
-        if let Some(shut) = this.pass(Direction::To, cx, |inner, cx| inner.poll_shutdown(cx)) {
-            return shut;
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        if let Some(polled) = this.try_fast_path(Direction::Outbound, cx, |inner, cx| inner.poll_shutdown(cx))
+        {
+            return polled;
         }
-        this.run(Direction::To, cx);
-        if let Some(wire) = &mut this.wire {
-            wire.shut(&this.shared, cx);
+        this.enter_slow_path(Direction::Outbound, cx);
+
+        if let Some(buffer) = &mut this.send_buffer {
+            buffer.shut_down(&this.table, cx);
         }
-        this.keep_sending();
+        this.stay_on_slow_path_if_unsent();
         Poll::Ready(Ok(()))
     }
 }
 
 impl Drop for FaultyStream {
     fn drop(&mut self) {
-        let Some(wire) = self.wire.take() else { return };
-        let faults = self.shared.with(|state| state.faults(self.id, Direction::To));
-        // The close is held back just like data.
-        if !wire.is_closed() && !faults.reset && (wire.has_unsent() || faults.rules.hold_streams()) {
-            self.shared.linger(wire);
+        let Some(buffer) = self.send_buffer.take() else { return };
+        let faults = self.faults(Direction::Outbound);
+
+        // A fault holds back the close just like data.
+        let is_usable = !buffer.is_closed() && !faults.is_reset;
+        let is_waiting = buffer.has_unsent() || faults.rules.blocks_streams();
+        if is_usable && is_waiting {
+            self.table.linger(buffer);
         } else {
-            self.shared.with(|state| state.close(self.id));
+            self.table.with_state(|state| state.remove_stream(self.id));
         }
     }
 }

@@ -1,10 +1,13 @@
 //! The send buffer of a stream with faults. Like a kernel buffer, it outlives the stream until all of its
 //! bytes have been sent.
+//!
+//! A write only copies bytes into the [`SendBuffer`]. The buffer passes them to the inner stream when the faults
+//! allow it, and its [`Pacer`] decides when and how many.
 
 use std::collections::VecDeque;
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
@@ -21,77 +24,98 @@ pub(super) const WINDOW: usize = 64 << 10;
 /// equal share of the per-second byte limit.
 const BURSTS_PER_SECOND: u64 = 20;
 
-enum Chunk {
-    Bytes(Bytes),
-    End,
-}
+const NANOS_PER_SECOND: u128 = 1_000_000_000;
 
 /// Enforces the injected delays and the rate limit for one direction of a stream.
 #[derive(Default)]
 pub(super) struct Pacer {
+    /// Wakes the task when the current wait is over.
     timer: Option<Pin<Box<Sleep>>>,
-    free_at: Option<Instant>,
+    /// The earliest time at which the rate limit allows the next burst.
+    next_burst: Option<Instant>,
 }
 
 impl Pacer {
     /// Returns how many of `len` bytes may be transferred now. Returns `Pending` if the delivery time `due`
     /// is still in the future, or if the rate limit requires a pause. In that case, the task is woken later.
-    pub(super) fn poll(
+    pub(super) fn poll_allowance(
         &mut self,
         due: Option<Instant>,
         faults: &StreamFaults,
         len: usize,
         cx: &mut Context<'_>,
     ) -> Poll<usize> {
-        let free_at = self.free_at.filter(|_| faults.rules.rate.is_some());
-        if let Some(until) = due.max(free_at)
-            && until > Instant::now()
+        let is_rate_limited = faults.rules.rate.is_some();
+        let wait_until = if is_rate_limited { due.max(self.next_burst) } else { due };
+        if let Some(deadline) = wait_until
+            && deadline > Instant::now()
         {
-            let mut timer = Box::pin(sleep_until(until));
+            let mut timer = Box::pin(sleep_until(deadline));
             if timer.as_mut().poll(cx).is_pending() {
                 self.timer = Some(timer);
                 return Poll::Pending;
             }
         }
         self.timer = None;
-        let slice = faults.rules.rate.map_or(u64::MAX, |rate| (rate.get() / BURSTS_PER_SECOND).max(1));
-        let left = faults.budget.map_or(u64::MAX, |budget| budget.left);
-        Poll::Ready(len.min(usize::try_from(slice.min(left)).unwrap_or(usize::MAX)))
+
+        let mut allowance = len as u64;
+        if let Some(rate) = faults.rules.rate {
+            let burst_size = (rate.get() / BURSTS_PER_SECOND).max(1);
+            allowance = allowance.min(burst_size);
+        }
+        if let Some(budget) = faults.budget {
+            allowance = allowance.min(budget.remaining);
+        }
+        Poll::Ready(allowance as usize)
     }
 
     /// Charges `len` transferred bytes against the rate limit.
-    pub(super) fn carried(&mut self, rules: &Rules, len: usize) {
-        if let Some(rate) = rules.rate {
-            let nanos = len as u128 * 1_000_000_000 / u128::from(rate.get());
-            let nanos = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
-            self.free_at = Some(Instant::now() + nanos);
-        }
+    pub(super) fn charge(&mut self, rules: &Rules, len: usize) {
+        let Some(rate) = rules.rate else { return };
+        let nanos = len as u128 * NANOS_PER_SECOND / u128::from(rate.get());
+        let transfer_time = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
+        self.next_burst = Some(Instant::now() + transfer_time);
     }
 }
 
 /// The send buffer of one stream, and the inner stream.
 pub(super) struct SendBuffer {
-    pub(super) id: u64,
+    pub(super) stream_id: u64,
     /// The wrapped connection, or `None` after the stream has been forcibly closed.
     pub(super) inner: Option<Box<dyn Connection>>,
+    /// The unsent chunks, each with the time at which it is due.
     outgoing: VecDeque<(Instant, Chunk)>,
-    bytes: usize,
+    /// The number of bytes in `outgoing`.
+    outgoing_len: usize,
     pacer: Pacer,
-    /// The error that stopped further writes.
-    failed: Option<io::Error>,
+    /// The error that the inner stream has returned. The next write reports it.
+    error: Option<io::Error>,
     /// True if the write half of the stream is closed, either by a shutdown call or by an injected fault.
-    shut: bool,
+    is_shut_down: bool,
+}
+
+enum Chunk {
+    Data(Bytes),
+    /// The shutdown of the write half.
+    End,
 }
 
 impl SendBuffer {
-    pub(super) fn new(id: u64, inner: Box<dyn Connection>) -> Self {
-        let (outgoing, pacer) = (VecDeque::new(), Pacer::default());
-        Self { id, inner: Some(inner), outgoing, bytes: 0, pacer, failed: None, shut: false }
+    pub(super) fn new(stream_id: u64, inner: Box<dyn Connection>) -> Self {
+        Self {
+            stream_id,
+            inner: Some(inner),
+            outgoing: VecDeque::new(),
+            outgoing_len: 0,
+            pacer: Pacer::default(),
+            error: None,
+            is_shut_down: false,
+        }
     }
 
     /// Returns true if buffered data or an end-of-stream marker is still waiting to be sent.
     pub(super) fn has_unsent(&self) -> bool {
-        !self.outgoing.is_empty() && self.failed.is_none() && self.inner.is_some()
+        !self.outgoing.is_empty() && self.error.is_none() && !self.is_closed()
     }
 
     pub(super) fn is_closed(&self) -> bool {
@@ -101,136 +125,163 @@ impl SendBuffer {
     /// Copies as many bytes as fit into the send buffer.
     pub(super) fn poll_write(
         &mut self,
-        shared: &FaultTable,
+        table: &FaultTable,
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.run(shared, cx);
-        let faults = self.faults(shared);
-        if faults.reset {
+        self.send_buffered(table, cx);
+
+        let faults = self.faults(table);
+        if faults.is_reset {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
-        if self.failed.is_some() {
-            if faults.is_inbound_blocked {
-                return Poll::Pending;
-            }
-            return Poll::Ready(Err(self.failed.take().unwrap_or_else(broken)));
+        // The node must not learn that the peer has closed the stream while traffic from the peer is blocked.
+        if self.error.is_some() && faults.is_inbound_blocked {
+            return Poll::Pending;
         }
-        if self.shut || self.inner.is_none() {
-            return Poll::Ready(Err(broken()));
+        if let Some(error) = self.error.take() {
+            return Poll::Ready(Err(error));
         }
-        let len = buf.len().min(WINDOW - self.bytes);
+        if self.is_shut_down || self.is_closed() {
+            return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
+        }
+
+        let len = buf.len().min(WINDOW - self.outgoing_len);
         if len == 0 && !buf.is_empty() {
             return Poll::Pending;
         }
-        self.put(shared, &faults, Chunk::Bytes(Bytes::copy_from_slice(&buf[..len])));
-        self.bytes += len;
-        self.run(shared, cx);
+        let data = Bytes::copy_from_slice(&buf[..len]);
+        self.enqueue(table, &faults, Chunk::Data(data));
+        self.outgoing_len += len;
+
+        self.send_buffered(table, cx);
         Poll::Ready(Ok(len))
     }
 
     /// Closes the write half after all buffered bytes have been sent.
-    pub(super) fn shut(&mut self, shared: &FaultTable, cx: &mut Context<'_>) {
-        if !std::mem::replace(&mut self.shut, true) {
-            let faults = self.faults(shared);
-            self.put(shared, &faults, Chunk::End);
-            self.run(shared, cx);
+    pub(super) fn shut_down(&mut self, table: &FaultTable, cx: &mut Context<'_>) {
+        if self.is_shut_down {
+            return;
         }
+        self.is_shut_down = true;
+
+        let faults = self.faults(table);
+        self.enqueue(table, &faults, Chunk::End);
+        self.send_buffered(table, cx);
     }
 
-    fn put(&mut self, shared: &FaultTable, faults: &StreamFaults, chunk: Chunk) {
-        let delay = shared.delay(&faults.rules);
+    fn enqueue(&mut self, table: &FaultTable, faults: &StreamFaults, chunk: Chunk) {
+        let delay = table.draw_delay(&faults.rules);
         // Order is preserved, because chunks are sent in sequence regardless of their delays.
         self.outgoing.push_back((Instant::now() + delay, chunk));
     }
 
-    fn faults(&self, shared: &FaultTable) -> StreamFaults {
-        shared.with(|state| state.faults(self.id, Direction::To))
+    fn faults(&self, table: &FaultTable) -> StreamFaults {
+        table.with_state(|state| state.stream_faults(self.stream_id, Direction::Outbound))
     }
 
     /// Sends as many buffered bytes as the fault rules allow. Returns true if any progress was made.
-    pub(super) fn run(&mut self, shared: &FaultTable, cx: &mut Context<'_>) -> bool {
-        let mut progress = false;
+    pub(super) fn send_buffered(&mut self, table: &FaultTable, cx: &mut Context<'_>) -> bool {
+        let mut has_progressed = false;
         loop {
-            let faults = self.faults(shared);
-            if faults.reset {
-                self.end();
+            let faults = self.faults(table);
+            if faults.is_reset {
+                self.close();
                 return true;
             }
-            if let Some(ByteBudget { left: 0, ends }) = faults.budget {
-                self.close_exhausted(ends, cx);
-                return progress;
-            }
-            let (Some(inner), Some((due, chunk))) = (&mut self.inner, self.outgoing.front_mut()) else {
-                return progress;
-            };
-            if faults.rules.hold_streams() {
-                return progress;
-            }
-            let len = if let Chunk::Bytes(bytes) = chunk { bytes.len() } else { 0 };
-            let Poll::Ready(len) = self.pacer.poll(Some(*due), &faults, len, cx) else { return progress };
-            let written = match chunk {
-                Chunk::Bytes(bytes) => Pin::new(inner).poll_write(cx, &bytes[..len]),
-                Chunk::End => Pin::new(inner).poll_shutdown(cx).map_ok(|()| 0),
-            };
-            let Poll::Ready(written) = written else { return progress };
-            progress = true;
-            match (written, chunk) {
-                (Ok(0), Chunk::Bytes(bytes)) if !bytes.is_empty() => {
-                    self.fail(io::ErrorKind::WriteZero.into());
+            if let Some(ByteBudget { remaining: 0, scope }) = faults.budget {
+                match scope {
+                    CloseScope::Stream => self.close(),
+                    CloseScope::Direction => self.close_write_half(cx),
                 }
-                (Ok(written), Chunk::Bytes(bytes)) => {
-                    bytes.advance(written);
-                    self.bytes -= written;
-                    self.pacer.carried(&faults.rules, written);
-                    shared.with(|state| state.carried(self.id, Direction::To, written));
-                    if bytes.is_empty() {
-                        self.outgoing.pop_front();
-                    }
-                }
-                (Ok(_), Chunk::End) => drop(self.outgoing.pop_front()),
-                (Err(error), _) => self.fail(error),
+                return has_progressed;
+            }
+            if faults.rules.blocks_streams() {
+                return has_progressed;
+            }
+
+            let Poll::Ready(result) = self.poll_send_oldest(table, &faults, cx) else {
+                return has_progressed;
+            };
+            has_progressed = true;
+            if let Err(error) = result {
+                self.discard_outgoing();
+                self.error = Some(error);
             }
         }
     }
 
-    fn fail(&mut self, error: io::Error) {
-        (self.outgoing, self.bytes) = (VecDeque::new(), 0);
-        self.failed = Some(error);
+    /// Sends the oldest chunk, or a part of it. Returns `Pending` if nothing can be sent now, which includes the
+    /// case that the buffer is empty.
+    fn poll_send_oldest(
+        &mut self,
+        table: &FaultTable,
+        faults: &StreamFaults,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<()>> {
+        let Some(inner) = &mut self.inner else { return Poll::Pending };
+        let Some((due, chunk)) = self.outgoing.front_mut() else { return Poll::Pending };
+        let data = match chunk {
+            Chunk::Data(data) => data,
+            Chunk::End => {
+                ready!(self.pacer.poll_allowance(Some(*due), faults, 0, cx));
+                ready!(Pin::new(inner).poll_shutdown(cx))?;
+                self.outgoing.pop_front();
+                return Poll::Ready(Ok(()));
+            }
+        };
+
+        let allowance = ready!(self.pacer.poll_allowance(Some(*due), faults, data.len(), cx));
+        let written = ready!(Pin::new(inner).poll_write(cx, &data[..allowance]))?;
+        if written == 0 && !data.is_empty() {
+            return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+        }
+
+        data.advance(written);
+        self.outgoing_len -= written;
+        self.pacer.charge(&faults.rules, written);
+        table.with_state(|state| state.charge_budget(self.stream_id, Direction::Outbound, written));
+        if data.is_empty() {
+            self.outgoing.pop_front();
+        }
+        Poll::Ready(Ok(()))
     }
 
-    /// Closes the write half or the whole stream, depending on `ends`. Called when the stream has reached its
-    /// byte limit.
-    fn close_exhausted(&mut self, ends: CloseScope, cx: &mut Context<'_>) {
-        if ends == CloseScope::Stream {
-            return self.end();
-        }
-        (self.outgoing, self.bytes, self.shut) = (VecDeque::new(), 0, true);
+    /// Closes the write half immediately, without sending the buffered bytes.
+    fn close_write_half(&mut self, cx: &mut Context<'_>) {
+        self.discard_outgoing();
+        self.is_shut_down = true;
         if let Some(inner) = &mut self.inner {
             let _ = Pin::new(inner).poll_shutdown(cx);
         }
     }
 
-    /// Closes the stream immediately.
-    pub(super) fn end(&mut self) {
-        (self.outgoing, self.bytes) = (VecDeque::new(), 0);
+    /// Closes the whole stream immediately, without sending the buffered bytes.
+    pub(super) fn close(&mut self) {
+        self.discard_outgoing();
         self.inner = None;
-        self.shut = true;
+        self.is_shut_down = true;
     }
 
-    /// Sends the remaining bytes of a dropped stream. Returns true once all bytes have been sent and the
-    /// stream has been closed.
-    pub(super) fn poll_finished(&mut self, shared: &FaultTable, cx: &mut Context<'_>) -> bool {
-        self.run(shared, cx);
-        let held = self.faults(shared).rules.hold_streams();
-        let finished = self.inner.is_none() || self.failed.is_some() || (self.outgoing.is_empty() && !held);
-        if finished {
-            shared.with(|state| state.close(self.id));
+    fn discard_outgoing(&mut self) {
+        self.outgoing = VecDeque::new();
+        self.outgoing_len = 0;
+    }
+
+    /// Sends the remaining bytes of a dropped stream. Once nothing more can be sent, removes the stream from the
+    /// table and returns `Ready`.
+    pub(super) fn poll_finish(&mut self, table: &FaultTable, cx: &mut Context<'_>) -> Poll<()> {
+        self.send_buffered(table, cx);
+
+        // A fault holds back the close just like data.
+        let is_blocked = self.faults(table).rules.blocks_streams();
+        let is_waiting = !self.outgoing.is_empty() || is_blocked;
+        let is_usable = !self.is_closed() && self.error.is_none();
+        if is_usable && is_waiting {
+            return Poll::Pending;
         }
-        finished
-    }
-}
 
-fn broken() -> io::Error {
-    io::ErrorKind::BrokenPipe.into()
+        table.with_state(|state| state.remove_stream(self.stream_id));
+        Poll::Ready(())
+    }
 }

@@ -6,8 +6,16 @@ use std::time::Duration;
 
 use memberlist_protocol::internal::{SortedMap, SortedSet};
 
-use super::state::{Delivery, MemoryState, Pair};
-use super::{MemoryNetwork, set};
+use super::state::{Delivery, MemoryState, Route};
+use super::stream::StreamState;
+use super::{MemoryNetwork, insert_or_remove};
+
+/// The source addresses from which a sidecar forwards inbound streams to its node, as in Istio.
+const SIDECAR_SOURCE_V4: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 6);
+const SIDECAR_SOURCE_V6: Ipv6Addr = Ipv6Addr::new(0, 0, 0, 0, 0, 0, 0, 6);
+
+/// Maximum delay of an idle check, so that a huge timeout cannot overflow the clock.
+const MAX_CHECK_DELAY: Duration = Duration::from_secs(86_400);
 
 /// How a firewall rejects traffic. See [`MemoryNetwork::set_firewall`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,15 +52,15 @@ impl MemoryNetwork {
     /// Puts a firewall in front of the host at `addr`. The firewall rejects TCP and drops datagrams, in both
     /// directions. `None` removes the firewall.
     pub fn set_firewall(&self, addr: SocketAddr, firewall: Option<Firewall>) {
-        self.with(|state| {
-            set(&mut state.middleboxes.firewalls, addr, firewall);
-            state.release();
+        self.with_state(|state| {
+            insert_or_remove(&mut state.middleboxes.firewalls, addr, firewall);
+            state.release_held();
         });
     }
 
     /// Drops all datagrams to and from `addr` while `blocked` is true. Streams are not affected.
     pub fn set_udp_blocked(&self, addr: SocketAddr, blocked: bool) {
-        self.with(|state| {
+        self.with_state(|state| {
             let hosts = &mut state.middleboxes.udp_blocked;
             if blocked { hosts.insert(addr) } else { hosts.remove(&addr) }
         });
@@ -67,13 +75,16 @@ impl MemoryNetwork {
     /// - A reader sees the end of a proxied stream as a FIN, never as a reset.
     /// - The node at `addr` sees inbound streams coming from `127.0.0.6`, or from `::6` with IPv6.
     pub fn set_sidecar(&self, addr: SocketAddr, sidecar: Option<Sidecar>) {
-        self.with(|state| {
-            set(&mut state.middleboxes.sidecars, addr, sidecar);
+        self.with_state(|state| {
+            insert_or_remove(&mut state.middleboxes.sidecars, addr, sidecar);
             if sidecar == Some(Sidecar::Running) {
                 return;
             }
-            for (stream, side) in state.sides_where(|side| side.bound == addr && side.has_sidecar) {
-                state.reset(stream, side);
+
+            // A reader sees the reset of a proxied stream as a FIN.
+            let proxied_sockets = state.find_sockets(|socket| socket.addr == addr && socket.has_sidecar);
+            for socket in proxied_sockets {
+                state.reset(socket);
             }
         });
     }
@@ -81,10 +92,10 @@ impl MemoryNetwork {
     /// Resets each stream of the host at `addr` that carries nothing for `timeout`, as a NAT gateway or a
     /// load balancer does. Both ends see the reset. `None` removes the timeout.
     pub fn set_idle_timeout(&self, addr: SocketAddr, timeout: Option<Duration>) {
-        self.with(|state| {
-            set(&mut state.middleboxes.idle_timeouts, addr, timeout);
-            for (stream, _) in state.sides_where(|side| side.bound == addr) {
-                state.check_idle(stream);
+        self.with_state(|state| {
+            insert_or_remove(&mut state.middleboxes.idle_timeouts, addr, timeout);
+            for socket in state.find_sockets(|socket| socket.addr == addr) {
+                state.check_idle(socket.stream_id);
             }
         });
     }
@@ -92,67 +103,75 @@ impl MemoryNetwork {
 
 impl Middleboxes {
     /// Returns the first firewall on the path between two hosts.
-    pub(super) fn firewall(&self, (from, to): Pair) -> Option<Firewall> {
-        self.firewalls.get(&from).or_else(|| self.firewalls.get(&to)).copied()
+    pub(super) fn firewall(&self, route: Route) -> Option<Firewall> {
+        self.firewalls.get(&route.from).or_else(|| self.firewalls.get(&route.to)).copied()
     }
 
     pub(super) fn sidecar(&self, addr: SocketAddr) -> Option<Sidecar> {
         self.sidecars.get(&addr).copied()
     }
 
-    pub(super) fn drops_datagrams(&self, pair: Pair) -> bool {
-        self.firewall(pair).is_some()
-            || self.udp_blocked.contains(&pair.0)
-            || self.udp_blocked.contains(&pair.1)
+    pub(super) fn drops_datagrams(&self, route: Route) -> bool {
+        self.firewall(route).is_some()
+            || self.udp_blocked.contains(&route.from)
+            || self.udp_blocked.contains(&route.to)
     }
 
     /// Returns the error with which a firewall or the destination's stopped sidecar answers a dial.
-    pub(super) fn rejection(&self, pair: Pair) -> Option<io::ErrorKind> {
-        match (self.firewall(pair), self.sidecar(pair.1)) {
-            (Some(Firewall::Icmp), _) => Some(io::ErrorKind::HostUnreachable),
-            (Some(Firewall::TcpReset), _) | (None, Some(Sidecar::Stopped)) => {
+    pub(super) fn rejection(&self, route: Route) -> Option<io::ErrorKind> {
+        match self.firewall(route) {
+            Some(Firewall::Icmp) => Some(io::ErrorKind::HostUnreachable),
+            Some(Firewall::TcpReset) => Some(io::ErrorKind::ConnectionRefused),
+            None if self.sidecar(route.to) == Some(Sidecar::Stopped) => {
                 Some(io::ErrorKind::ConnectionRefused)
             }
-            (None, Some(Sidecar::Running) | None) => None,
+            None => None,
         }
     }
 
     /// Returns the source address that the acceptor of a stream sees.
-    pub(super) fn source_ip(&self, (from, to): Pair) -> IpAddr {
-        match (self.sidecar(to), to) {
-            (None, _) => from.ip(),
-            (Some(_), SocketAddr::V4(_)) => Ipv4Addr::new(127, 0, 0, 6).into(),
-            (Some(_), SocketAddr::V6(_)) => Ipv6Addr::new(0, 0, 0, 0, 0, 0, 0, 6).into(),
+    pub(super) fn source_ip(&self, route: Route) -> IpAddr {
+        if self.sidecar(route.to).is_none() {
+            return route.from.ip();
         }
+        match route.to {
+            SocketAddr::V4(_) => SIDECAR_SOURCE_V4.into(),
+            SocketAddr::V6(_) => SIDECAR_SOURCE_V6.into(),
+        }
+    }
+
+    /// Returns the shorter of the idle timeouts of a stream's two hosts.
+    fn idle_timeout(&self, stream: &StreamState) -> Option<Duration> {
+        let hosts = [stream.dialler.addr, stream.acceptor.addr];
+        hosts.iter().filter_map(|host| self.idle_timeouts.get(host)).min().copied()
     }
 }
 
 impl MemoryState {
     /// Returns true if an ICMP firewall holds back the items of a stream.
-    pub(super) fn is_stalled_by_firewall(&self, stream: u64) -> bool {
-        self.streams.get(&stream).is_some_and(|[dialler, acceptor]| {
-            // A sidecar that is still connecting receives the ICMP error, and closes the stream.
-            let is_connecting = dialler.has_sidecar && acceptor.owner.is_none();
-            !is_connecting
-                && self.middleboxes.firewall((dialler.bound, acceptor.bound)) == Some(Firewall::Icmp)
-        })
+    pub(super) fn is_stalled_by_firewall(&self, stream_id: u64) -> bool {
+        let Some(StreamState { dialler, acceptor }) = self.streams.get(&stream_id) else { return false };
+
+        // A sidecar that is still connecting receives the ICMP error, and closes the stream.
+        let is_sidecar_connecting = dialler.has_sidecar && acceptor.owner.is_none();
+        let route = Route { from: dialler.addr, to: acceptor.addr };
+        !is_sidecar_connecting && self.middleboxes.firewall(route) == Some(Firewall::Icmp)
     }
 
     /// Resets a stream if its idle timeout has expired. Otherwise schedules the next check.
-    pub(super) fn check_idle(&mut self, stream: u64) {
-        let Some(sides) = self.streams.get(&stream).filter(|sides| !sides.iter().any(|side| side.reset))
-        else {
+    pub(super) fn check_idle(&mut self, stream_id: u64) {
+        let Some(stream) = self.streams.get(&stream_id) else { return };
+        if stream.dialler.is_reset || stream.acceptor.is_reset {
             return;
-        };
-        let timeouts = sides.iter().filter_map(|side| self.middleboxes.idle_timeouts.get(&side.bound));
-        let Some(timeout) = timeouts.min() else { return };
-        let idle = sides[0].last_arrival.max(sides[1].last_arrival).elapsed();
-        match timeout.saturating_sub(idle) {
-            Duration::ZERO => self.reset_both(stream),
-            left => self.schedule_after(left.min(MAX_CHECK_DELAY), Delivery::IdleCheck(stream)),
+        }
+        let Some(timeout) = self.middleboxes.idle_timeout(stream) else { return };
+
+        let last_arrival = stream.dialler.last_arrival.max(stream.acceptor.last_arrival);
+        let time_left = timeout.saturating_sub(last_arrival.elapsed());
+        if time_left.is_zero() {
+            self.reset_both(stream_id);
+        } else {
+            self.schedule_after(time_left.min(MAX_CHECK_DELAY), Delivery::IdleCheck(stream_id));
         }
     }
 }
-
-/// Maximum delay of an idle check, so that a huge timeout cannot overflow the clock.
-const MAX_CHECK_DELAY: Duration = Duration::from_secs(86_400);

@@ -93,7 +93,7 @@
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, Weak};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
@@ -101,7 +101,7 @@ use memberlist_protocol::internal::{SortedMap, lock};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
-use crate::network::{Binding, Connection, Dialing, Endpoint, Network, copy};
+use crate::network::{Binding, Connection, Dialing, Endpoint, Network, copy_datagram};
 use crate::test_hooks::trace::Trace;
 
 mod middleboxes;
@@ -114,8 +114,8 @@ mod tests;
 
 pub use crate::network::link::{Bursts, Link};
 pub use middleboxes::{Firewall, Sidecar};
-use state::{LateReader, MemoryState, Processor};
-use stream::MemoryStream;
+use state::{LateReader, MemoryState, Processor, Route};
+use stream::{MemoryStream, SocketId};
 pub use tap::{Tap, TappedDatagram, TappedStream};
 
 /// The time that a simulated slow CPU needs to process one datagram or stream chunk.
@@ -128,8 +128,8 @@ pub struct Work {
 }
 
 impl Work {
-    fn of(self, bytes: usize) -> Duration {
-        self.each + self.byte * bytes as u32
+    fn time_for(self, len: usize) -> Duration {
+        self.each + self.byte * len as u32
     }
 }
 
@@ -195,18 +195,18 @@ const START_TIME: Duration = Duration::from_secs(1_800_000_000);
 
 /// The state shared by a network's clones, endpoints and streams.
 struct MemoryShared {
-    begun: Instant,
+    created_at: Instant,
     /// How far the simulated wall clock has been moved ahead of tokio's clock.
-    advanced: Mutex<Duration>,
+    clock_offset: Mutex<Duration>,
     state: Mutex<MemoryState>,
-    /// Wakes the delivery task when a new packet is due before the task's scheduled wake-up. Also wakes the
-    /// task when the network is dropped.
-    earlier: Arc<Notify>,
+    /// Wakes the [`Driver`] when a new packet is due before its scheduled wake-up. Also wakes it when the network
+    /// is dropped.
+    driver_wakeup: Arc<Notify>,
 }
 
 impl Drop for MemoryShared {
     fn drop(&mut self) {
-        self.earlier.notify_one();
+        self.driver_wakeup.notify_one();
     }
 }
 
@@ -221,16 +221,16 @@ impl MemoryNetwork {
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self(Arc::new(MemoryShared {
-            begun: Instant::now(),
-            advanced: Mutex::default(),
+            created_at: Instant::now(),
+            clock_offset: Mutex::default(),
             state: Mutex::new(MemoryState::new(seed)),
-            earlier: Arc::default(),
+            driver_wakeup: Arc::default(),
         }))
     }
 
     /// Advances the wall clock without affecting timers or traffic.
     pub(crate) fn advance_time_of_day(&self, duration: Duration) {
-        *lock(&self.0.advanced) += duration;
+        *lock(&self.0.clock_offset) += duration;
     }
 
     /// Records the network's traffic in `trace`. Each event identifies hosts by their bound addresses.
@@ -239,13 +239,13 @@ impl MemoryNetwork {
     /// send time and include the bytes sent. A `close` event specifies either `fin` or `reset`.
     #[must_use]
     pub fn with_trace(self, trace: Trace) -> Self {
-        self.with(|state| state.trace = Some(trace));
+        self.with_state(|state| state.trace = Some(trace));
         self
     }
 
     /// Records all subsequent traffic in `tap`.
     pub fn tap(&self, tap: Tap) {
-        self.with(|state| state.tap = Some(tap));
+        self.with_state(|state| state.tap = Some(tap));
     }
 
     /// Sends a datagram with a forged source address, which does not need to be bound.
@@ -253,34 +253,35 @@ impl MemoryNetwork {
     /// # Errors
     /// Returns the same errors as [`Endpoint::try_send`].
     pub fn forge(&self, datagram: &[u8], from: SocketAddr, to: SocketAddr) -> io::Result<()> {
-        self.with(|state| state.send(datagram, from, to))
+        self.with_state(|state| state.send(datagram, Route { from, to }))
     }
 
     /// Sets the default link conditions. They apply to every pair of addresses for which no more specific
     /// conditions are set.
     pub fn set_default(&self, link: Link) {
-        self.with(|state| {
-            state.default = link;
-            state.release();
+        self.with_state(|state| {
+            state.default_link = link;
+            state.release_held();
         });
     }
 
     /// Sets the link conditions for traffic from `from` to `to`, in that direction only. Overrides any
     /// earlier call to `cut` or `heal_link` for that direction.
     pub fn set_link(&self, from: SocketAddr, to: SocketAddr, link: Link) {
-        self.with(|state| {
-            state.cuts.remove(&(from, to));
-            state.links.insert((from, to), link);
-            state.release_one((from, to));
+        let route = Route { from, to };
+        self.with_state(|state| {
+            state.cuts.remove(&route);
+            state.links.insert(route, link);
+            state.release_held_on(route);
         });
     }
 
     /// Sets the link conditions for all traffic sent by `from`. Conditions set with
     /// [`set_link`](Self::set_link) take precedence. `None` removes the setting.
     pub fn set_outward(&self, from: SocketAddr, link: Option<Link>) {
-        self.with(|state| {
-            set(&mut state.outward, from, link);
-            state.release();
+        self.with_state(|state| {
+            insert_or_remove(&mut state.links_by_source, from, link);
+            state.release_held();
         });
     }
 
@@ -288,46 +289,48 @@ impl MemoryNetwork {
     /// [`set_link`](Self::set_link) or [`set_outward`](Self::set_outward) take precedence. `None` removes the
     /// setting.
     pub fn set_inward(&self, to: SocketAddr, link: Option<Link>) {
-        self.with(|state| {
-            set(&mut state.inward, to, link);
-            state.release();
+        self.with_state(|state| {
+            insert_or_remove(&mut state.links_by_destination, to, link);
+            state.release_held();
         });
     }
 
     /// Blocks traffic from `from` to `to`, creating a one-way partition. Datagrams that are already in flight
     /// still arrive.
     pub fn cut(&self, from: SocketAddr, to: SocketAddr) {
-        self.with(|state| state.cuts.insert((from, to), true));
+        self.with_state(|state| state.cuts.insert(Route { from, to }, true));
     }
 
     /// Heals the partition from `from` to `to`. Stalled streams resume, and pending dials complete.
     pub fn heal_link(&self, from: SocketAddr, to: SocketAddr) {
-        self.with(|state| {
-            state.cuts.insert((from, to), false);
-            state.release_one((from, to));
+        let route = Route { from, to };
+        self.with_state(|state| {
+            state.cuts.insert(route, false);
+            state.release_held_on(route);
         });
     }
 
     /// Isolates a host from all other hosts, regardless of their link settings.
     pub fn unplug(&self, addr: SocketAddr) {
-        self.with(|state| state.unplugged.insert(addr));
+        self.with_state(|state| state.unplugged.insert(addr));
     }
 
     /// Reconnects a host after [`Self::unplug`].
     pub fn plug_in(&self, addr: SocketAddr) {
-        self.with(|state| {
+        self.with_state(|state| {
             state.unplugged.remove(&addr);
-            state.release();
+            state.release_held();
         });
     }
 
     /// Blocks traffic in both directions between every address in `one` and every address in `other`.
     pub fn partition(&self, one: &[SocketAddr], other: &[SocketAddr]) {
-        self.with(|state| {
-            for &a in one {
-                for &b in other {
-                    state.cuts.insert((a, b), true);
-                    state.cuts.insert((b, a), true);
+        self.with_state(|state| {
+            for &from in one {
+                for &to in other {
+                    let route = Route { from, to };
+                    state.cuts.insert(route, true);
+                    state.cuts.insert(route.reversed(), true);
                 }
             }
         });
@@ -336,33 +339,41 @@ impl MemoryNetwork {
     /// Heals all partitions. This also reconnects unplugged hosts, and unblocks links on which [`Link::cut`]
     /// is set. Loss, latency and other faults remain.
     pub fn heal(&self) {
-        self.with(|state| {
+        self.with_state(|state| {
             state.cuts.clear();
             state.unplugged.clear();
-            state.default.cut = false;
-            let links = state.links.values_mut().chain(state.outward.values_mut());
-            links.chain(state.inward.values_mut()).for_each(|link| link.cut = false);
-            state.release();
+
+            state.default_link.cut = false;
+            let host_links =
+                state.links_by_source.values_mut().chain(state.links_by_destination.values_mut());
+            for link in state.links.values_mut().chain(host_links) {
+                link.cut = false;
+            }
+
+            state.release_held();
         });
     }
 
     /// Resets every stream between two hosts. Bytes in flight are lost.
     pub fn reset_streams(&self, one: SocketAddr, other: SocketAddr) {
-        self.with(|state| state.reset_between(one, other));
+        self.with_state(|state| state.reset_between(Route { from: one, to: other }));
     }
 
     /// Makes every datagram send and every dial from `addr` fail with `error`, as if the host's interface
     /// were down. `None` removes the fault.
     pub fn fail_sends(&self, addr: SocketAddr, error: Option<io::ErrorKind>) {
-        self.with(|state| set(&mut state.failing, addr, error));
+        self.with_state(|state| insert_or_remove(&mut state.send_errors, addr, error));
     }
 
     /// Makes `hosts` share one slow CPU. All traffic that arrives at these hosts is processed sequentially,
     /// at the cost given by `work`. Timers still fire on time.
     pub fn share_processor(&self, hosts: impl IntoIterator<Item = SocketAddr>, work: Work) {
-        self.with(|state| {
-            state.slow.extend(hosts.into_iter().map(|host| (host, state.processors.len())));
-            state.processors.push(Processor { work, free: Instant::now() });
+        self.with_state(|state| {
+            let processor_index = state.processors.len();
+            for host in hosts {
+                state.slow_hosts.insert(host, processor_index);
+            }
+            state.processors.push(Processor { work, busy_until: Instant::now() });
         });
     }
 
@@ -372,9 +383,9 @@ impl MemoryNetwork {
     /// Timers, outgoing traffic and the kernel's acceptance of connections are not delayed. Passing `None`
     /// removes the delay for traffic that arrives afterwards.
     pub fn starve(&self, addr: SocketAddr, late: Option<Range<Duration>>) {
-        self.with(|state| {
-            let reader = late.map(|late| LateReader { late, reads: Instant::now() });
-            set(&mut state.starved, addr, reader);
+        self.with_state(|state| {
+            let reader = late.map(|delay| LateReader { delay, next_read: Instant::now() });
+            insert_or_remove(&mut state.starved, addr, reader);
         });
     }
 
@@ -385,18 +396,19 @@ impl MemoryNetwork {
     /// that is later started at the same address is not suspended.
     #[doc(alias = "suspend")]
     pub fn stop(&self, addr: SocketAddr) {
-        self.with(|state| {
-            if let Some(bound) = state.endpoints.get(&addr) {
-                bound.process.stop();
+        self.with_state(|state| {
+            if let Some(endpoint) = state.endpoints.get(&addr) {
+                endpoint.process.stop();
             }
         });
     }
 
     /// Resumes a process after [`Self::stop`], like `SIGCONT`.
     pub fn continue_process(&self, addr: SocketAddr) {
-        self.with(|state| {
-            if let Some(bound) = state.endpoints.get(&addr) {
-                state.woken.extend(bound.process.resume());
+        self.with_state(|state| {
+            if let Some(endpoint) = state.endpoints.get(&addr) {
+                let deferred_tasks = endpoint.process.resume();
+                state.tasks_to_wake.extend(deferred_tasks);
             }
         });
     }
@@ -421,53 +433,60 @@ impl MemoryNetwork {
     /// or send: datagram sends fail with [`io::ErrorKind::WouldBlock`], and writes and dials wait. The
     /// simulated kernel still accepts connections.
     pub fn pause(&self, addr: SocketAddr) {
-        self.with(|state| state.paused.insert(addr));
+        self.with_state(|state| state.paused.insert(addr));
     }
 
     /// Undoes [`Self::pause`], and wakes all tasks that are waiting at `addr`.
     pub fn resume(&self, addr: SocketAddr) {
-        self.with(|state| state.resume(addr));
+        self.with_state(|state| state.resume(addr));
     }
 
     /// Returns the traffic counters.
     #[must_use]
     pub fn stats(&self) -> Stats {
-        self.with(|state| state.stats)
+        self.with_state(|state| state.stats)
     }
 
     /// Enables a deliberate source of nondeterminism, to verify that the determinism tests detect it. When
     /// enabled, packets that are due at the same clock tick are delivered in the iteration order of a
     /// standard `HashMap`. That order differs between processes.
-    pub fn plant_hash_order(&self, on: bool) {
-        self.with(|state| state.hash_order = on);
+    pub fn plant_hash_order(&self, is_enabled: bool) {
+        self.with_state(|state| state.delivers_in_hash_order = is_enabled);
     }
 
-    /// Runs `act` on the network's state while holding the lock. After releasing the lock, wakes tasks and
-    /// completes dials. Both of these actions may call back into the network, so they must not run under the
-    /// lock.
-    fn with<R>(&self, act: impl FnOnce(&mut MemoryState) -> R) -> R {
+    /// Runs `action` on the network's state while holding the lock. After releasing the lock, wakes tasks and
+    /// completes dials. Both of these may call back into the network, so they must not run under the lock.
+    fn with_state<R>(&self, action: impl FnOnce(&mut MemoryState) -> R) -> R {
         let mut state = lock(&self.0.state);
-        let result = act(&mut state);
-        let (woken, answers) = (std::mem::take(&mut state.woken), std::mem::take(&mut state.answers));
-        let earlier = std::mem::take(&mut state.earlier);
+        let result = action(&mut state);
+        let tasks_to_wake = std::mem::take(&mut state.tasks_to_wake);
+        let finished_dials = std::mem::take(&mut state.finished_dials);
+        let must_wake_driver = std::mem::take(&mut state.must_wake_driver);
         drop(state);
 
-        if earlier {
-            self.0.earlier.notify_one();
+        if must_wake_driver {
+            self.0.driver_wakeup.notify_one();
         }
-        for (answer, outcome) in answers {
+        for (reply, outcome) in finished_dials {
+            let stream =
+                outcome.map(|stream_id| MemoryStream::new(self.clone(), SocketId::dialler(stream_id)));
             // If the dialler has gone, the stream is dropped here, which closes it.
-            let _ = answer.send(outcome.map(|id| MemoryStream::new(self.clone(), id, 0)));
+            let _ = reply.send(stream);
         }
-        woken.into_iter().for_each(std::task::Waker::wake);
+        for waker in tasks_to_wake {
+            waker.wake();
+        }
         result
     }
 
+    /// Spawns the [`Driver`], unless it is already running.
     fn ensure_driver(&self) {
-        if self.with(|state| std::mem::replace(&mut state.driven, true)) {
+        let had_driver = self.with_state(|state| std::mem::replace(&mut state.has_driver, true));
+        if had_driver {
             return;
         }
-        let driver = Driver { network: Arc::downgrade(&self.0), earlier: self.0.earlier.clone() };
+
+        let driver = Driver { network: Arc::downgrade(&self.0), wakeup: self.0.driver_wakeup.clone() };
         // The task simulates the physical network, so it belongs to no node or supervisor.
         #[allow(clippy::disallowed_methods)]
         if crate::supervisor::spawn::can_run_actors() {
@@ -479,39 +498,42 @@ impl MemoryNetwork {
 }
 
 /// Inserts `value` into the map under the key `addr`. If `value` is `None`, removes that key instead.
-fn set<V>(of: &mut SortedMap<SocketAddr, V>, addr: SocketAddr, value: Option<V>) {
-    match value {
-        Some(value) => drop(of.insert(addr, value)),
-        None => drop(of.remove(&addr)),
+fn insert_or_remove<V>(map: &mut SortedMap<SocketAddr, V>, addr: SocketAddr, value: Option<V>) {
+    if let Some(value) = value {
+        map.insert(addr, value);
+    } else {
+        map.remove(&addr);
     }
 }
 
 /// The task that delivers traffic. It holds only a weak reference to the network.
 struct Driver {
     network: Weak<MemoryShared>,
-    earlier: Arc<Notify>,
+    wakeup: Arc<Notify>,
 }
 
 impl Driver {
     async fn run(self) {
         while let Some(shared) = self.network.upgrade() {
-            let next = MemoryNetwork(shared).with(|state| state.deliver_due(Instant::now()));
-            match next {
+            // The strong reference ends with this statement, so that the network can be dropped during the wait.
+            let next_due = MemoryNetwork(shared).with_state(|state| state.deliver_due(Instant::now()));
+            match next_due {
                 Some(due) => tokio::select! {
                     biased;
-                    () = self.earlier.notified() => {}
+                    () = self.wakeup.notified() => {}
                     () = tokio::time::sleep_until(due) => {}
                 },
-                None => self.earlier.notified().await,
+                None => self.wakeup.notified().await,
             }
         }
     }
 }
 
+/// Lets the next `bind` spawn a new driver if the runtime of this driver has stopped.
 impl Drop for Driver {
     fn drop(&mut self) {
         if let Some(shared) = self.network.upgrade() {
-            MemoryNetwork(shared).with(|state| state.driven = false);
+            MemoryNetwork(shared).with_state(|state| state.has_driver = false);
         }
     }
 }
@@ -520,7 +542,7 @@ impl Network for MemoryNetwork {
     fn bind(&self, addr: SocketAddr) -> Binding {
         let network = self.clone();
         Box::pin(async move {
-            let (id, local) = network.with(|state| state.bind(addr))?;
+            let (id, local) = network.with_state(|state| state.bind(addr))?;
             let endpoint = Arc::new(MemoryEndpoint { network, id, local });
             endpoint.network.ensure_driver();
             Ok(endpoint as Arc<dyn Endpoint>)
@@ -530,14 +552,17 @@ impl Network for MemoryNetwork {
     /// Returns the simulated wall-clock time. It starts at a fixed date and follows tokio's clock, so that
     /// runs are reproducible.
     fn time_of_day(&self) -> SystemTime {
-        SystemTime::UNIX_EPOCH + START_TIME + self.0.begun.elapsed() + *lock(&self.0.advanced)
+        let elapsed = self.0.created_at.elapsed();
+        let offset = *lock(&self.0.clock_offset);
+        SystemTime::UNIX_EPOCH + START_TIME + elapsed + offset
     }
 
     fn note_start(&self, name: &str, rng_seed: u64) -> u64 {
-        self.with(|state| {
+        self.with_state(|state| {
             let starts = state.starts.entry((name.to_owned(), rng_seed)).or_default();
+            let earlier_starts = *starts;
             *starts += 1;
-            *starts - 1
+            earlier_starts
         })
     }
 }
@@ -550,7 +575,7 @@ struct MemoryEndpoint {
 
 impl Drop for MemoryEndpoint {
     fn drop(&mut self) {
-        self.network.with(|state| state.unbind(self.local, self.id));
+        self.network.with_state(|state| state.unbind(self.local, self.id));
     }
 }
 
@@ -560,36 +585,38 @@ impl Endpoint for MemoryEndpoint {
     }
 
     fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.network.with(|state| state.poll_readable(self.local, cx)).map(Ok)
+        self.network.with_state(|state| state.poll_readable(self.local, cx)).map(Ok)
     }
 
     fn try_recv(&self, buf: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-        let (datagram, from) =
-            self.network.with(|state| state.receive(self.local)).ok_or(io::ErrorKind::WouldBlock)?;
-        Ok((copy(&datagram, buf), from))
+        let received = self.network.with_state(|state| state.receive(self.local));
+        let (datagram, from) = received.ok_or(io::ErrorKind::WouldBlock)?;
+        Ok((copy_datagram(&datagram, buf), from))
     }
 
     fn try_send(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
-        self.network.with(|state| state.send(datagram, self.local, to))
+        self.network.with_state(|state| state.send(datagram, Route { from: self.local, to }))
     }
 
     fn poll_writable(&self, cx: &mut Context<'_>) -> Poll<()> {
-        self.network.with(|state| state.poll_writable(self.local, cx))
+        self.network.with_state(|state| state.poll_writable(self.local, cx))
     }
 
     fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<io::Result<(Box<dyn Connection>, SocketAddr)>> {
-        self.network.with(|state| state.poll_accept(self.local, cx)).map(|(id, from)| {
-            let stream = MemoryStream::new(self.network.clone(), id, 1);
-            Ok((Box::new(stream) as Box<dyn Connection>, from))
-        })
+        let (stream_id, from) = ready!(self.network.with_state(|state| state.poll_accept(self.local, cx)));
+        let stream = MemoryStream::new(self.network.clone(), SocketId::acceptor(stream_id));
+        Poll::Ready(Ok((Box::new(stream), from)))
     }
 
     fn dial(&self, to: SocketAddr) -> Dialing {
-        let (network, id, from) = (self.network.clone(), self.id, self.local);
+        let network = self.network.clone();
+        let endpoint_id = self.id;
+        let route = Route { from: self.local, to };
         Box::pin(async move {
-            let (answer, answered) = oneshot::channel();
-            network.with(|state| state.dial(id, from, to, answer));
-            let stream = answered.await.map_err(|_| io::ErrorKind::ConnectionAborted)??;
+            let (reply, response) = oneshot::channel();
+            network.with_state(|state| state.dial(endpoint_id, route, reply));
+            let outcome = response.await.map_err(|_| io::ErrorKind::ConnectionAborted)?;
+            let stream = outcome?;
             Ok(Box::new(stream) as Box<dyn Connection>)
         })
     }

@@ -3,9 +3,10 @@
 //!
 //! The model covers only what affects delays:
 //!
-//! - A stream chunk is split into segments, which are sent in flights of at most one window.
+//! - A stream item, such as a written chunk, is split into segments. They are sent in *flights* of at most one
+//!   window, one flight per round trip.
 //! - Lost segments are retransmitted immediately if three other segments of the flight were acknowledged.
-//!   Otherwise they are retransmitted after the retransmission timeout, starting with a window of one
+//!   Otherwise they are retransmitted after the retransmission timeout (RTO), starting with a window of one
 //!   segment.
 //! - Acknowledgements are cumulative, so a lost acknowledgement causes no delay until the window is full.
 //!
@@ -17,13 +18,15 @@ use std::time::Duration;
 
 use memberlist_protocol::internal::Backoff;
 
-use super::state::{Delivery, MemoryState, Pair};
+use super::state::{Delivery, MemoryState, Route};
+use super::stream::SocketId;
+use crate::network::random::SeededRng;
 
 /// The payload of a TCP segment over Ethernet, in bytes.
-const SEGMENT: usize = 1448;
+const SEGMENT_SIZE: usize = 1448;
 
-/// The initial window, in segments (RFC 6928).
-const WINDOW: u32 = 10;
+/// The initial window, in segments (RFC 6928). In this model, the window never grows beyond it.
+const MAX_WINDOW: u32 = 10;
 
 /// The initial TCP retransmission timeout. The value is Linux's minimum, which is the timeout in effect on a
 /// low-latency network.
@@ -39,150 +42,218 @@ const MAX_RTO: Duration = Duration::from_secs(120);
 const FAST_RETRANSMIT_THRESHOLD: u32 = 3;
 
 /// Maximum number of retries of a SYN or a SYN-ACK. The dial then fails, after about a minute.
-const DIAL_RETRIES: u32 = 6;
+const MAX_DIAL_RETRIES: u32 = 6;
 
 /// The transmission state of one direction of a stream.
 pub(super) struct Flow {
-    /// The number of stream chunks that are still undelivered although their simulated latency has elapsed.
-    due: u32,
-    /// The number of segments that must still arrive to complete the oldest undelivered chunk. This is zero
-    /// until the transmission of that chunk starts.
-    left: u32,
+    /// The number of items that are still undelivered although their simulated latency has elapsed.
+    due_items: u32,
+    /// The number of segments that must still arrive to complete the oldest undelivered item. This is zero
+    /// until the transmission of that item starts.
+    missing_segments: u32,
     /// The send window: the number of segments that may be sent per round trip.
     window: u32,
     /// The number of segments that have arrived but are not acknowledged.
     unacknowledged: u32,
     /// The number of consecutive retransmission timeouts.
-    tries: u32,
+    timeouts: u32,
     /// True while the sender is waiting for a retransmission timeout or for the next round trip.
-    waits: bool,
+    is_waiting: bool,
 }
 
 impl Default for Flow {
     fn default() -> Self {
-        Self { due: 0, left: 0, window: WINDOW, unacknowledged: 0, tries: 0, waits: false }
+        Self {
+            due_items: 0,
+            missing_segments: 0,
+            window: MAX_WINDOW,
+            unacknowledged: 0,
+            timeouts: 0,
+            is_waiting: false,
+        }
     }
 }
 
-/// The result of sending a window of segments.
-struct Flight {
-    /// The number of segments of the current stream chunk that have not arrived yet.
-    left: u32,
-    /// True if too few acknowledgements arrived, so the sender must wait for the retransmission timeout.
-    blocked: bool,
+impl Flow {
+    /// Records an acknowledgement, which covers all earlier segments, and sets the window for the next flight.
+    fn acknowledge(&mut self, next_window: u32) {
+        self.unacknowledged = 0;
+        self.timeouts = 0;
+        self.window = next_window.clamp(1, MAX_WINDOW);
+    }
 }
 
-fn timeout(first: Duration, tries: u32) -> Duration {
-    Backoff::new(first, MAX_RTO).delay_after(tries)
+/// The result of sending a flight of segments.
+struct Flight {
+    /// The number of segments of the current item that have not arrived yet.
+    missing_segments: u32,
+    /// True if too few acknowledgements arrived, so the sender must wait for the retransmission timeout.
+    is_stalled: bool,
 }
 
 impl MemoryState {
-    /// Sends the next chunk of a stream, or retransmits the chunk's lost segments if `again` is true. Then
-    /// delivers each chunk whose segments have all arrived.
-    pub(super) fn transmit(&mut self, stream: u64, side: usize, again: bool) {
-        let Some((pair, flow)) = self.flow(stream, side) else { return };
-        if !again {
-            flow.due += 1;
-            if flow.waits {
-                return;
+    /// Transmits an item whose latency has elapsed, unless the sender is waiting because of an earlier item.
+    pub(super) fn transmit(&mut self, receiver: SocketId) {
+        let Some((_, flow)) = self.flow(receiver) else { return };
+        flow.due_items += 1;
+        if !flow.is_waiting {
+            self.send_due_items(receiver);
+        }
+    }
+
+    /// Continues to transmit after the sender has waited for a retransmission timeout or for a round trip.
+    pub(super) fn resume_transmission(&mut self, receiver: SocketId) {
+        let Some((route, flow)) = self.flow(receiver) else { return };
+        flow.is_waiting = false;
+
+        // If the item is complete, its last segment arrived but was not acknowledged. Retransmit that segment.
+        if flow.missing_segments == 0 {
+            let flight = self.send_flight(receiver, route, 1);
+            let can_continue =
+                flight.is_some_and(|flight| flight.missing_segments == 0 && !flight.is_stalled);
+            if !can_continue {
+                return self.wait_for_timeout(receiver);
             }
         }
-        flow.waits = false;
-        // If the chunk is complete, its last segment arrived but was not acknowledged. Retransmit that
-        // segment.
-        if again
-            && flow.left == 0
-            && self.send_flight(stream, side, pair, 1).is_none_or(|flight| flight.left > 0 || flight.blocked)
+        self.send_due_items(receiver);
+    }
+
+    /// Sends and delivers the due items in order, until none is left or the sender must wait.
+    fn send_due_items(&mut self, receiver: SocketId) {
+        while let Some((route, flow)) = self.flow(receiver)
+            && flow.due_items > 0
         {
-            return self.time_out(stream, side, pair);
-        }
-        while let Some((_, flow)) = self.flow(stream, side)
-            && flow.due > 0
-        {
-            let left = if flow.left > 0 {
-                flow.left
-            } else {
-                self.next_chunk_len(stream, side).div_ceil(SEGMENT).max(1) as u32
+            let segments = match flow.missing_segments {
+                0 => segment_count(self.next_item_len(receiver)),
+                missing_segments => missing_segments,
             };
-            let Some(Flight { left, blocked }) = self.send_flight(stream, side, pair, left) else { return };
-            let Some((_, flow)) = self.flow(stream, side) else { return };
-            flow.left = left;
-            if left == 0 {
-                flow.due -= 1;
-                self.arrive_item(stream, side);
+            let Some(flight) = self.send_flight(receiver, route, segments) else { return };
+
+            let Some((_, flow)) = self.flow(receiver) else { return };
+            flow.missing_segments = flight.missing_segments;
+            let is_item_complete = flight.missing_segments == 0;
+            if is_item_complete {
+                flow.due_items -= 1;
+                self.arrive_item(receiver);
             }
-            if blocked {
-                return self.time_out(stream, side, pair);
+
+            if flight.is_stalled {
+                return self.wait_for_timeout(receiver);
             }
-            if left > 0 {
-                return self.schedule_flight(stream, side, pair, Duration::ZERO);
+            if !is_item_complete {
+                return self.wait_for_round_trip(receiver, Duration::ZERO);
             }
         }
     }
 
-    /// Sends the remaining segments of a chunk, up to the size of the send window. `left` is the number of
-    /// remaining segments.
-    fn send_flight(&mut self, stream: u64, side: usize, (from, to): Pair, left: u32) -> Option<Flight> {
-        let (there, back) = (self.link((from, to)).segment_loss, self.link((to, from)).segment_loss);
-        let (_, flow) = self.flow(stream, side)?;
-        if there <= 0.0 && back <= 0.0 {
-            (flow.window, flow.unacknowledged, flow.tries) = (WINDOW, 0, 0);
-            return Some(Flight { left: 0, blocked: false });
+    /// Sends as many of an item's remaining `segments` as the window allows. Returns `None` if the stream is gone.
+    fn send_flight(&mut self, receiver: SocketId, route: Route, segments: u32) -> Option<Flight> {
+        let data_loss = self.link(route).segment_loss;
+        let ack_loss = self.link(route.reversed()).segment_loss;
+        let (_, flow) = self.flow(receiver)?;
+        if data_loss <= 0.0 && ack_loss <= 0.0 {
+            flow.acknowledge(MAX_WINDOW);
+            return Some(Flight { missing_segments: 0, is_stalled: false });
         }
-        let flight = left.min(flow.window);
-        let arrived = (0..flight).filter(|_| !self.random.happens(there)).count() as u32;
-        let acknowledged = (0..arrived).any(|_| !self.random.happens(back));
-        let (_, flow) = self.flow(stream, side)?;
-        if acknowledged {
-            (flow.unacknowledged, flow.tries) = (0, 0);
-            flow.window = if arrived == flight { flow.window * 2 } else { flow.window / 2 }.clamp(1, WINDOW);
+
+        let sent = segments.min(flow.window);
+        let arrived = draw_arrival_count(&mut self.random, sent, data_loss);
+        let is_acknowledged = draw_any_arrival(&mut self.random, arrived, ack_loss);
+        let has_loss = arrived < sent;
+
+        let (_, flow) = self.flow(receiver)?;
+        if is_acknowledged {
+            let next_window = if has_loss { flow.window / 2 } else { flow.window * 2 };
+            flow.acknowledge(next_window);
         } else {
             flow.unacknowledged += arrived;
         }
-        let left = left - arrived;
-        let blocked = match left {
-            0 => flow.unacknowledged >= flow.window,
-            _ => !acknowledged || arrived < flight && arrived < FAST_RETRANSMIT_THRESHOLD,
+
+        let missing_segments = segments - arrived;
+        let is_stalled = if missing_segments == 0 {
+            flow.unacknowledged >= flow.window
+        } else {
+            let is_loss_undetected = has_loss && arrived < FAST_RETRANSMIT_THRESHOLD;
+            !is_acknowledged || is_loss_undetected
         };
-        Some(Flight { left, blocked })
+        Some(Flight { missing_segments, is_stalled })
     }
 
-    fn time_out(&mut self, stream: u64, side: usize, pair: Pair) {
-        let Some((_, flow)) = self.flow(stream, side) else { return };
-        let time = timeout(INITIAL_RTO, flow.tries);
-        flow.tries += 1;
+    /// Makes the sender wait for the retransmission timeout, and then continue with a window of one segment.
+    fn wait_for_timeout(&mut self, receiver: SocketId) {
+        let Some((_, flow)) = self.flow(receiver) else { return };
+        let timeout = retransmission_timeout(INITIAL_RTO, flow.timeouts);
+        flow.timeouts += 1;
         flow.window = 1;
+
         self.stats.timeouts += 1;
-        self.schedule_flight(stream, side, pair, time);
+        self.wait_for_round_trip(receiver, timeout);
     }
 
-    /// Schedules the next window of segments to be sent after one round trip plus `time`.
-    fn schedule_flight(&mut self, stream: u64, side: usize, (from, to): Pair, time: Duration) {
-        let Some((_, flow)) = self.flow(stream, side) else { return };
-        flow.waits = true;
-        let back = self.latency((to, from));
-        self.schedule((from, to), back + time, Delivery::Item { stream, side, again: true, bytes: 0 });
+    /// Schedules the next flight for one round trip plus `extra_delay` from now.
+    fn wait_for_round_trip(&mut self, receiver: SocketId, extra_delay: Duration) {
+        let Some((route, flow)) = self.flow(receiver) else { return };
+        flow.is_waiting = true;
+
+        let ack_latency = self.draw_latency(route.reversed());
+        let data_latency = self.draw_latency(route);
+        let resumption = Delivery::Item { receiver, is_resumption: true, len: 0 };
+        self.schedule_after(ack_latency + extra_delay + data_latency, resumption);
     }
 
-    /// Randomly decides whether a SYN or SYN-ACK packet is lost. Returns the packet if it is not lost.
-    /// Otherwise, schedules a retransmission. If no retries remain, the dial fails instead.
-    pub(super) fn transmit_handshake(&mut self, pair: Pair, mut delivery: Delivery) -> Option<Delivery> {
-        let loss = self.link(pair).segment_loss;
-        let lost = self.random.happens(loss);
+    /// Randomly decides whether a SYN or SYN-ACK packet is lost. If so, schedules a retransmission, or fails the
+    /// dial if no retries remain. Returns the packet if it is not lost, or if it is of any other kind.
+    pub(super) fn apply_handshake_loss(&mut self, route: Route, mut delivery: Delivery) -> Option<Delivery> {
+        // The number is drawn for packets of every kind. Drawing it less often would change the run of each seed.
+        let loss = self.link(route).segment_loss;
+        let is_lost = self.random.happens(loss);
         let (Delivery::Syn(dial) | Delivery::SynAck(dial, _)) = &mut delivery else { return Some(delivery) };
+
         // A dial to the local sidecar does not cross the link.
-        if !lost || dial.has_sidecar {
-            dial.tries = 0;
+        if !is_lost || dial.has_sidecar {
+            dial.retries = 0;
             return Some(delivery);
         }
+
         self.stats.timeouts += 1;
-        if dial.tries < DIAL_RETRIES {
-            let time = timeout(INITIAL_DIAL_RTO, dial.tries);
-            dial.tries += 1;
-            self.schedule(pair, time, delivery);
+        if dial.retries < MAX_DIAL_RETRIES {
+            let timeout = retransmission_timeout(INITIAL_DIAL_RTO, dial.retries);
+            dial.retries += 1;
+            let latency = self.draw_latency(route);
+            self.schedule_after(timeout + latency, delivery);
         } else if let Delivery::Syn(dial) | Delivery::SynAck(dial, _) = delivery {
-            self.answers.push((dial.answer, Err(io::ErrorKind::TimedOut.into())));
+            self.fail_dial(dial.reply, io::ErrorKind::TimedOut);
         }
         None
     }
+}
+
+/// Returns the number of segments for an item of `len` bytes. An item without data, such as a FIN, takes one.
+fn segment_count(len: usize) -> u32 {
+    len.div_ceil(SEGMENT_SIZE).max(1) as u32
+}
+
+fn retransmission_timeout(initial: Duration, earlier_timeouts: u32) -> Duration {
+    Backoff::new(initial, MAX_RTO).delay_after(earlier_timeouts)
+}
+
+/// Returns how many of `sent` packets arrive, if each is lost with the probability `loss`.
+fn draw_arrival_count(random: &mut SeededRng, sent: u32, loss: f64) -> u32 {
+    let mut arrived = 0;
+    for _ in 0..sent {
+        if !random.happens(loss) {
+            arrived += 1;
+        }
+    }
+    arrived
+}
+
+/// Returns true if any of `sent` packets arrives, if each is lost with the probability `loss`.
+fn draw_any_arrival(random: &mut SeededRng, sent: u32, loss: f64) -> bool {
+    for _ in 0..sent {
+        if !random.happens(loss) {
+            return true;
+        }
+    }
+    false
 }

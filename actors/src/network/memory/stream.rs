@@ -1,4 +1,18 @@
 //! In-memory streams: dials, the items in flight in each direction, and the stream handle.
+//!
+//! A stream has two [`Socket`]s, one at the dialler and one at the acceptor. They send each other [`StreamItem`]s.
+//! An item waits in the receiver's `in_flight` queue until its latency has elapsed.
+//!
+//! A dial imitates the TCP handshake:
+//!
+//! ```text
+//!   dialler                   acceptor
+//!      │ ─────── Syn ───────►    │
+//!      │ ◄───── SynAck ──────    │     the stream is created, and the dial completes
+//!      │ ─────── Open ──────►    │     the stream enters the accept queue
+//! ```
+//!
+//! If the dialling host has a [`Sidecar`], that proxy sends the `SynAck` itself, without contacting the acceptor.
 
 use std::collections::VecDeque;
 use std::io;
@@ -13,7 +27,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::segments::Flow;
-use super::state::{Delivery, MemoryState, Pair};
+use super::state::{Delivery, MemoryState, Route};
 use super::{Firewall, MemoryNetwork, Sidecar};
 
 /// Maximum number of written but unread bytes per stream direction.
@@ -28,38 +42,33 @@ pub(super) const FIRST_EPHEMERAL_PORT: u16 = 40_000;
 /// The time that a dial to the host's own sidecar takes.
 const SIDECAR_LATENCY: Duration = Duration::from_micros(100);
 
-/// The channel on which a dial receives its stream or error.
-pub(super) type DialReply = oneshot::Sender<io::Result<MemoryStream>>;
-
-/// One end of a stream. Side 0 is the dialler, and side 1 is the acceptor. Dropping an end closes both
-/// directions.
+/// The handle to one end of a stream. Dropping it closes both directions.
 pub(super) struct MemoryStream {
     network: MemoryNetwork,
-    id: u64,
-    side: usize,
+    socket: SocketId,
 }
 
 impl MemoryStream {
-    pub(super) fn new(network: MemoryNetwork, id: u64, side: usize) -> Self {
-        Self { network, id, side }
+    pub(super) fn new(network: MemoryNetwork, socket: SocketId) -> Self {
+        Self { network, socket }
     }
 }
 
 impl Drop for MemoryStream {
     fn drop(&mut self) {
-        self.network.with(|state| state.abandon(self.id, self.side));
+        self.network.with_state(|state| state.drop_socket(self.socket));
     }
 }
 
 impl AsyncRead for MemoryStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        self.network.with(|state| state.poll_read(self.id, self.side, cx, buf))
+        self.network.with_state(|state| state.poll_read(self.socket, cx, buf))
     }
 }
 
 impl AsyncWrite for MemoryStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        self.network.with(|state| state.poll_write(self.id, self.side, cx, buf))
+        self.network.with_state(|state| state.poll_write(self.socket, cx, buf))
     }
 
     /// Writes all buffers as one chunk, as TCP would.
@@ -70,7 +79,8 @@ impl AsyncWrite for MemoryStream {
     ) -> Poll<io::Result<usize>> {
         let mut chunk = Vec::new();
         for buf in bufs {
-            chunk.extend_from_slice(&buf[..buf.len().min(WINDOW - chunk.len())]);
+            let len = buf.len().min(WINDOW - chunk.len());
+            chunk.extend_from_slice(&buf[..len]);
         }
         self.poll_write(cx, &chunk)
     }
@@ -84,39 +94,168 @@ impl AsyncWrite for MemoryStream {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.network.with(|state| state.poll_shutdown(self.id, self.side, cx))
+        self.network.with_state(|state| state.poll_shutdown(self.socket, cx))
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Side {
+    Dialler,
+    Acceptor,
+}
+
+/// Identifies one end of a stream.
+#[derive(Clone, Copy)]
+pub(super) struct SocketId {
+    pub(super) stream_id: u64,
+    pub(super) side: Side,
+}
+
+impl SocketId {
+    pub(super) fn dialler(stream_id: u64) -> Self {
+        Self { stream_id, side: Side::Dialler }
+    }
+
+    pub(super) fn acceptor(stream_id: u64) -> Self {
+        Self { stream_id, side: Side::Acceptor }
+    }
+
+    /// Returns the other end of the same stream.
+    fn peer(self) -> Self {
+        match self.side {
+            Side::Dialler => Self::acceptor(self.stream_id),
+            Side::Acceptor => Self::dialler(self.stream_id),
+        }
+    }
+}
+
+/// Both ends of a stream.
+pub(super) struct StreamState {
+    pub(super) dialler: Socket,
+    pub(super) acceptor: Socket,
+}
+
+impl StreamState {
+    fn socket(&self, side: Side) -> &Socket {
+        match side {
+            Side::Dialler => &self.dialler,
+            Side::Acceptor => &self.acceptor,
+        }
+    }
+
+    fn socket_mut(&mut self, side: Side) -> &mut Socket {
+        match side {
+            Side::Dialler => &mut self.dialler,
+            Side::Acceptor => &mut self.acceptor,
+        }
+    }
+
+    pub(super) fn sockets_mut(&mut self) -> [&mut Socket; 2] {
+        [&mut self.dialler, &mut self.acceptor]
+    }
+
+    /// Returns the socket at `side`, followed by its peer.
+    fn socket_and_peer(&mut self, side: Side) -> (&mut Socket, &mut Socket) {
+        match side {
+            Side::Dialler => (&mut self.dialler, &mut self.acceptor),
+            Side::Acceptor => (&mut self.acceptor, &mut self.dialler),
+        }
+    }
+
+    /// Returns the route of the items that travel towards `receiver`.
+    pub(super) fn route_to(&self, receiver: Side) -> Route {
+        match receiver {
+            Side::Dialler => Route { from: self.acceptor.addr, to: self.dialler.addr },
+            Side::Acceptor => Route { from: self.dialler.addr, to: self.acceptor.addr },
+        }
     }
 }
 
 /// The state of one end of a stream, including the data that is travelling towards that end.
 #[allow(clippy::struct_excessive_bools, reason = "independent flags of a socket")]
-pub(super) struct Side {
-    pub(super) bound: SocketAddr,
-    /// The ID of the endpoint that owns this end of the stream. Unbinding that endpoint closes the stream. On
-    /// the accepting side, this is `None` until the stream has entered the accept queue.
+pub(super) struct Socket {
+    /// The bound address of the socket's endpoint.
+    pub(super) addr: SocketAddr,
+    /// The ID of the endpoint that owns this socket. Unbinding that endpoint closes the stream. On the accepting
+    /// side, this is `None` until the stream has entered the accept queue.
     pub(super) owner: Option<u64>,
-    /// True if this end reaches the network through its host's sidecar.
+    /// True if this socket reaches the network through its host's sidecar.
     pub(super) has_sidecar: bool,
-    /// When the last item arrived at this end, or when the stream was created.
+    /// When the last item arrived at this socket, or when the stream was created.
     pub(super) last_arrival: Instant,
-    /// The items that are travelling towards this end of the stream. They arrive in queue order, regardless
-    /// of their individual latencies.
+    /// The items that are travelling towards this socket. They arrive in queue order, regardless of their
+    /// individual latencies.
     in_flight: VecDeque<StreamItem>,
+    /// The transmission state of `in_flight`.
     flow: Flow,
     /// Data that has arrived but has not been read.
     inbox: VecDeque<Bytes>,
     /// The number of bytes in `in_flight` and `inbox`.
-    unread: usize,
-    ended: bool,
-    pub(super) reset: bool,
-    /// True if this end has sent its `Fin` or `Reset`.
-    closed: bool,
-    /// True if this end has been dropped.
-    gone: bool,
-    /// True if the owner of this end has been unbound. Reads and writes then fail.
-    orphaned: bool,
-    pub(super) reader: Option<Waker>,
-    pub(super) writer: Option<Waker>,
+    unread_len: usize,
+    has_received_fin: bool,
+    pub(super) is_reset: bool,
+    /// True if this socket has sent its `Fin` or `Reset`.
+    has_sent_close: bool,
+    /// True if the socket's [`MemoryStream`] has been dropped, or will never be created.
+    is_dropped: bool,
+    /// True if the owner of this socket has been unbound. Reads and writes then fail.
+    is_orphaned: bool,
+    reader: Option<Waker>,
+    writer: Option<Waker>,
+}
+
+impl Socket {
+    fn new(addr: SocketAddr, owner: Option<u64>, has_sidecar: bool) -> Self {
+        Self {
+            addr,
+            owner,
+            has_sidecar,
+            last_arrival: Instant::now(),
+            in_flight: VecDeque::new(),
+            flow: Flow::default(),
+            inbox: VecDeque::new(),
+            unread_len: 0,
+            has_received_fin: false,
+            is_reset: false,
+            has_sent_close: false,
+            is_dropped: false,
+            is_orphaned: false,
+            reader: None,
+            writer: None,
+        }
+    }
+
+    /// Returns true unless a [`StreamItem::Open`] is still in flight towards this socket.
+    fn is_open(&self) -> bool {
+        !matches!(self.in_flight.front(), Some(StreamItem::Open(_)))
+    }
+
+    fn accepts_data(&self) -> bool {
+        !self.is_dropped && !self.is_orphaned && !self.is_reset
+    }
+
+    /// Moves as many bytes as fit from the inbox into `buf`, and returns their number.
+    fn read_inbox(&mut self, buf: &mut ReadBuf<'_>) -> usize {
+        let mut total_len = 0;
+        while let Some(data) = self.inbox.front_mut()
+            && buf.remaining() > 0
+        {
+            let len = data.len().min(buf.remaining());
+            buf.put_slice(&data[..len]);
+            data.advance(len);
+            total_len += len;
+            if data.is_empty() {
+                self.inbox.pop_front();
+            }
+        }
+
+        self.unread_len -= total_len;
+        total_len
+    }
+
+    pub(super) fn take_wakers(&mut self) -> impl Iterator<Item = Waker> + use<> {
+        [self.reader.take(), self.writer.take()].into_iter().flatten()
+    }
 }
 
 /// An item sent over a stream.
@@ -129,64 +268,104 @@ enum StreamItem {
     Reset,
 }
 
+impl StreamItem {
+    fn data_len(&self) -> usize {
+        match self {
+            Self::Data(data) => data.len(),
+            Self::Open(_) | Self::Fin | Self::Reset => 0,
+        }
+    }
+}
+
 /// A dial in progress.
 pub(super) struct Dial {
+    /// The ID of the dialling endpoint.
     owner: u64,
-    pub(super) from: SocketAddr,
-    pub(super) to: SocketAddr,
-    pub(super) answer: DialReply,
+    pub(super) route: Route,
+    pub(super) reply: DialReply,
     /// True if the dialler's own sidecar answers the dial.
     pub(super) has_sidecar: bool,
     /// The number of retries of the SYN or the SYN-ACK.
-    pub(super) tries: u32,
+    pub(super) retries: u32,
 }
 
-impl Side {
-    fn new(bound: SocketAddr, owner: Option<u64>, has_sidecar: bool) -> Self {
-        Self {
-            bound,
-            owner,
-            has_sidecar,
-            last_arrival: Instant::now(),
-            in_flight: VecDeque::new(),
-            flow: Flow::default(),
-            inbox: VecDeque::new(),
-            unread: 0,
-            ended: false,
-            reset: false,
-            closed: false,
-            gone: false,
-            orphaned: false,
-            reader: None,
-            writer: None,
+/// The channel on which a dial receives its stream or error.
+pub(super) type DialReply = oneshot::Sender<io::Result<MemoryStream>>;
+
+// Looking up sockets.
+impl MemoryState {
+    pub(super) fn socket(&self, id: SocketId) -> Option<&Socket> {
+        let stream = self.streams.get(&id.stream_id)?;
+        Some(stream.socket(id.side))
+    }
+
+    /// Returns the ID of each socket that matches `predicate`.
+    pub(super) fn find_sockets(&self, predicate: impl Fn(&Socket) -> bool) -> Vec<SocketId> {
+        let mut ids = Vec::new();
+        for (&stream_id, stream) in self.streams.iter() {
+            for side in [Side::Dialler, Side::Acceptor] {
+                if predicate(stream.socket(side)) {
+                    ids.push(SocketId { stream_id, side });
+                }
+            }
         }
+        ids
+    }
+
+    /// Returns true unless a [`StreamItem::Open`] is still in flight towards the socket.
+    pub(super) fn is_open(&self, id: SocketId) -> bool {
+        self.socket(id).is_none_or(Socket::is_open)
+    }
+
+    /// Returns the route and the transmission state of the items that travel towards `receiver`.
+    pub(super) fn flow(&mut self, receiver: SocketId) -> Option<(Route, &mut Flow)> {
+        let stream = self.streams.get_mut(&receiver.stream_id)?;
+        let route = stream.route_to(receiver.side);
+        Some((route, &mut stream.socket_mut(receiver.side).flow))
+    }
+
+    /// Returns the size of the next item in flight towards `receiver`, in bytes.
+    pub(super) fn next_item_len(&self, receiver: SocketId) -> usize {
+        let next_item = self.socket(receiver).and_then(|socket| socket.in_flight.front());
+        next_item.map_or(0, StreamItem::data_len)
     }
 }
 
+// Opening streams.
 impl MemoryState {
-    pub(super) fn dial(&mut self, owner: u64, from: SocketAddr, to: SocketAddr, answer: DialReply) {
+    pub(super) fn dial(&mut self, owner: u64, route: Route, reply: DialReply) {
         self.stats.dials += 1;
-        self.record("dial", (from, to), &[]);
-        if let Some(error) = self.failing.get(&from) {
-            self.answers.push((answer, Err((*error).into())));
+        self.record("dial", route, &[]);
+        if let Some(&error) = self.send_errors.get(&route.from) {
+            self.fail_dial(reply, error);
             return;
         }
-        let sidecar = self.middleboxes.sidecar(from);
-        let dial = Dial { owner, from, to, answer, has_sidecar: sidecar.is_some(), tries: 0 };
-        match sidecar {
-            None => self.schedule((from, to), Duration::ZERO, Delivery::Syn(dial)),
-            Some(_) => self.schedule_after(SIDECAR_LATENCY, Delivery::SynAck(dial, Ok(()))),
+
+        let has_sidecar = self.middleboxes.sidecar(route.from).is_some();
+        let dial = Dial { owner, route, reply, has_sidecar, retries: 0 };
+        if has_sidecar {
+            self.schedule_after(SIDECAR_LATENCY, Delivery::SynAck(dial, Ok(())));
+        } else {
+            self.schedule(route, Delivery::Syn(dial));
         }
+    }
+
+    pub(super) fn fail_dial(&mut self, reply: DialReply, error: io::ErrorKind) {
+        self.finished_dials.push((reply, Err(error.into())));
     }
 
     pub(super) fn arrive_syn(&mut self, dial: Dial) {
-        let back = (dial.to, dial.from);
-        let listens = self.endpoints.contains_key(&dial.to) || self.middleboxes.sidecar(dial.to).is_some();
-        if let Some(error) = self.middleboxes.rejection((dial.from, dial.to)) {
+        let route = dial.route;
+        if let Some(error) = self.middleboxes.rejection(route) {
             self.stats.rejected += 1;
             self.deliver(Delivery::SynAck(dial, Err(error)));
-        } else if listens && !self.link((dial.from, dial.to)).refuse {
-            self.schedule(back, Duration::ZERO, Delivery::SynAck(dial, Ok(())));
+            return;
+        }
+
+        let has_listener =
+            self.endpoints.contains_key(&route.to) || self.middleboxes.sidecar(route.to).is_some();
+        if has_listener && !self.link(route).refuse {
+            self.schedule(route.reversed(), Delivery::SynAck(dial, Ok(())));
         } else {
             // A refusal costs one latency instead of two. A cut in the return direction still holds it back.
             self.stats.refused += 1;
@@ -195,313 +374,334 @@ impl MemoryState {
     }
 
     pub(super) fn arrive_syn_ack(&mut self, dial: Dial, outcome: Result<(), io::ErrorKind>) {
-        let Dial { owner, from, to, answer, has_sidecar, .. } = dial;
-        let orphaned = self.endpoints.get(&from).is_none_or(|bound| bound.id != owner);
-        let outcome = if orphaned {
-            Err(io::ErrorKind::ConnectionAborted)
-        } else if self.middleboxes.sidecar(from) == Some(Sidecar::Stopped) {
+        let dialler_addr = dial.route.from;
+        let is_still_bound =
+            self.endpoints.get(&dialler_addr).is_some_and(|endpoint| endpoint.id == dial.owner);
+        if !is_still_bound {
+            return self.fail_dial(dial.reply, io::ErrorKind::ConnectionAborted);
+        }
+        if self.middleboxes.sidecar(dialler_addr) == Some(Sidecar::Stopped) {
             self.stats.rejected += 1;
-            Err(io::ErrorKind::ConnectionRefused)
-        } else {
-            outcome
-        };
+            return self.fail_dial(dial.reply, io::ErrorKind::ConnectionRefused);
+        }
         if let Err(error) = outcome {
-            self.answers.push((answer, Err(error.into())));
+            return self.fail_dial(dial.reply, error);
+        }
+        if dial.reply.is_closed() {
             return;
         }
-        if answer.is_closed() {
-            return;
-        }
-        let id = self.fresh_id();
-        if let Some(tap) = &self.tap {
-            tap.dialled(id, from, to);
-        }
-        let acceptor = Side::new(to, None, self.middleboxes.sidecar(to).is_some());
-        self.streams.insert(id, [Side::new(from, Some(owner), has_sidecar), acceptor]);
-        let seen = SocketAddr::new(self.middleboxes.source_ip((from, to)), self.next_ephemeral);
-        self.next_ephemeral = self.next_ephemeral.checked_add(1).unwrap_or(FIRST_EPHEMERAL_PORT);
-        self.push(id, 1, StreamItem::Open(seen));
-        self.check_idle(id);
-        self.answers.push((answer, Ok(id)));
+
+        let stream_id = self.open_stream(&dial);
+        self.finished_dials.push((dial.reply, Ok(stream_id)));
     }
 
+    /// Creates the stream of a successful dial, and sends its first item. Returns the stream's ID.
+    fn open_stream(&mut self, dial: &Dial) -> u64 {
+        let route = dial.route;
+        let stream_id = self.next_id();
+        if let Some(tap) = &self.tap {
+            tap.record_stream(stream_id, route);
+        }
+
+        let acceptor_has_sidecar = self.middleboxes.sidecar(route.to).is_some();
+        let acceptor = Socket::new(route.to, None, acceptor_has_sidecar);
+        let dialler = Socket::new(route.from, Some(dial.owner), dial.has_sidecar);
+        self.streams.insert(stream_id, StreamState { dialler, acceptor });
+
+        let source = SocketAddr::new(self.middleboxes.source_ip(route), self.next_ephemeral_port);
+        self.next_ephemeral_port = self.next_ephemeral_port.checked_add(1).unwrap_or(FIRST_EPHEMERAL_PORT);
+        self.send_item(SocketId::acceptor(stream_id), StreamItem::Open(source));
+        self.check_idle(stream_id);
+        stream_id
+    }
+
+    /// Adds a stream to the accept queue of its destination. Resets the stream if that is not possible.
+    fn arrive_open(&mut self, stream_id: u64, source: SocketAddr) {
+        if self.is_open_rejected(stream_id) {
+            self.stats.rejected += 1;
+            return self.discard_unaccepted(stream_id);
+        }
+        let Some(StreamState { acceptor, .. }) = self.streams.get_mut(&stream_id) else { return };
+        let listener = self.endpoints.get_mut(&acceptor.addr);
+        let Some(endpoint) = listener.filter(|endpoint| endpoint.accept_queue.len() < BACKLOG) else {
+            return self.discard_unaccepted(stream_id);
+        };
+
+        acceptor.owner = Some(endpoint.id);
+        endpoint.accept_queue.push_back((stream_id, source));
+        if !self.paused.contains(&acceptor.addr) {
+            self.tasks_to_wake.extend(endpoint.acceptor.take());
+        }
+    }
+
+    /// Returns true if a middlebox or the link rejects a stream although its dial has succeeded.
+    fn is_open_rejected(&self, stream_id: u64) -> bool {
+        let Some(stream) = self.streams.get(&stream_id) else { return false };
+        let route = stream.route_to(Side::Acceptor);
+        // The dialler's sidecar has accepted the dial, and learns only now whether the destination does.
+        let is_sidecar_refused = stream.dialler.has_sidecar && self.link(route).refuse;
+        is_sidecar_refused || self.middleboxes.rejection(route).is_some()
+    }
+
+    /// Resets a stream that will never be accepted.
+    pub(super) fn discard_unaccepted(&mut self, stream_id: u64) {
+        let acceptor = SocketId::acceptor(stream_id);
+        self.reset(acceptor);
+        self.drop_socket(acceptor);
+    }
+
+    /// Takes a stream from an endpoint's accept queue, and returns the stream's ID and source address.
     pub(super) fn poll_accept(&mut self, addr: SocketAddr, cx: &Context<'_>) -> Poll<(u64, SocketAddr)> {
-        let paused = self.paused.contains(&addr);
-        let Some(bound) = self.endpoints.get_mut(&addr) else { return Poll::Pending };
-        if !paused && let Some(accepted) = bound.accepted.pop_front() {
+        let is_paused = self.paused.contains(&addr);
+        let Some(endpoint) = self.endpoints.get_mut(&addr) else { return Poll::Pending };
+        if !is_paused && let Some(accepted) = endpoint.accept_queue.pop_front() {
             return Poll::Ready(accepted);
         }
-        bound.acceptor = Some(cx.waker().clone());
+        endpoint.acceptor = Some(cx.waker().clone());
         Poll::Pending
     }
+}
 
-    /// Sends an item to one side of a stream.
-    fn push(&mut self, stream: u64, side: usize, item: StreamItem) {
-        let Some(sides) = self.streams.get_mut(&stream) else { return };
-        let pair = (sides[1 - side].bound, sides[side].bound);
-        let bytes = if let StreamItem::Data(data) = &item { data.len() } else { 0 };
-        sides[side].in_flight.push_back(item);
-        self.schedule(pair, Duration::ZERO, Delivery::Item { stream, side, again: false, bytes });
+// Transferring data.
+impl MemoryState {
+    pub(super) fn poll_write(
+        &mut self,
+        id: SocketId,
+        cx: &Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let Some(stream) = self.streams.get_mut(&id.stream_id) else {
+            return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
+        };
+        let (socket, peer) = stream.socket_and_peer(id.side);
+        let len = buf.len().min(WINDOW - peer.unread_len);
+
+        let is_window_full = len == 0 && !buf.is_empty();
+        let is_writable = !socket.is_reset && !socket.has_sent_close;
+        if self.paused.contains(&socket.addr) || (is_window_full && is_writable) {
+            socket.writer = Some(cx.waker().clone());
+            return Poll::Pending;
+        }
+        if socket.is_reset || socket.is_orphaned {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
+        }
+        if socket.has_sent_close {
+            return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
+        }
+        if len == 0 {
+            return Poll::Ready(Ok(0));
+        }
+
+        let chunk = &buf[..len];
+        let route = Route { from: socket.addr, to: peer.addr };
+        peer.unread_len += len;
+        self.record_chunk(id, route, chunk);
+        self.send_item(id.peer(), StreamItem::Data(Bytes::copy_from_slice(chunk)));
+        Poll::Ready(Ok(len))
     }
 
-    /// Returns true if this side of the stream is open. A side is open unless a `StreamItem::Open` is still
-    /// in flight towards it.
-    pub(super) fn is_open(&self, stream: u64, side: usize) -> bool {
-        let next = self.streams.get(&stream).and_then(|sides| sides[side].in_flight.front());
-        !matches!(next, Some(StreamItem::Open(_)))
-    }
-
-    /// Returns the address pair and the transmission state of one direction of a stream. `side` is the
-    /// receiving side.
-    pub(super) fn flow(&mut self, stream: u64, side: usize) -> Option<(Pair, &mut Flow)> {
-        let sides = self.streams.get_mut(&stream)?;
-        Some(((sides[1 - side].bound, sides[side].bound), &mut sides[side].flow))
-    }
-
-    /// Returns the size of the next item in flight towards `side`, in bytes.
-    pub(super) fn next_chunk_len(&self, stream: u64, side: usize) -> usize {
-        match self.streams.get(&stream).and_then(|sides| sides[side].in_flight.front()) {
-            Some(StreamItem::Data(data)) => data.len(),
-            _ => 0,
+    /// Adds a written chunk to the counters, the trace and the tap.
+    fn record_chunk(&mut self, writer: SocketId, route: Route, chunk: &[u8]) {
+        self.stats.chunks += 1;
+        self.stats.bytes += chunk.len() as u64;
+        self.record("chunk", route, chunk);
+        if let Some(tap) = &self.tap {
+            tap.record_chunk(writer, chunk);
         }
     }
 
-    pub(super) fn arrive_item(&mut self, stream: u64, side: usize) {
-        let Some(sides) = self.streams.get(&stream) else { return };
-        let pair = (sides[1 - side].bound, sides[side].bound);
-        let is_open = self.is_open(stream, side);
-        let meets_firewall =
-            !sides[side].reset && self.middleboxes.firewall(pair) == Some(Firewall::TcpReset);
-        // The dialler's sidecar has accepted the dial, and learns only now whether the destination does.
-        let is_rejected = !is_open
-            && (self.middleboxes.rejection(pair).is_some() || sides[0].has_sidecar && self.link(pair).refuse);
-        if is_open && (meets_firewall || self.random.happens(self.link(pair).reset)) {
-            self.reset_both(stream);
+    fn send_item(&mut self, receiver: SocketId, item: StreamItem) {
+        let Some(stream) = self.streams.get_mut(&receiver.stream_id) else { return };
+        let route = stream.route_to(receiver.side);
+        let delivery = Delivery::Item { receiver, is_resumption: false, len: item.data_len() };
+
+        stream.socket_mut(receiver.side).in_flight.push_back(item);
+        self.schedule(route, delivery);
+    }
+
+    /// Delivers the oldest item that is in flight towards `receiver`.
+    pub(super) fn arrive_item(&mut self, receiver: SocketId) {
+        if self.draw_reset(receiver) {
+            self.reset_both(receiver.stream_id);
         }
-        self.stats.rejected += u64::from(is_rejected);
-        let Some(sides) = self.streams.get_mut(&stream) else { return };
-        let (here, there) = pick(sides, side);
-        let Some(item) = here.in_flight.pop_front() else { return };
-        here.last_arrival = Instant::now();
-        let awake = !self.paused.contains(&here.bound);
+
+        let Some(stream) = self.streams.get_mut(&receiver.stream_id) else { return };
+        let (socket, peer) = stream.socket_and_peer(receiver.side);
+        let Some(item) = socket.in_flight.pop_front() else { return };
+        socket.last_arrival = Instant::now();
+
         match item {
-            StreamItem::Open(from) => match self.endpoints.get_mut(&here.bound) {
-                Some(bound) if bound.accepted.len() < BACKLOG && !is_rejected => {
-                    here.owner = Some(bound.id);
-                    bound.accepted.push_back((stream, from));
-                    if awake {
-                        self.woken.extend(bound.acceptor.take());
-                    }
-                }
-                _ => {
-                    self.reset(stream, side);
-                    self.abandon(stream, side);
-                }
-            },
-            StreamItem::Data(data) if here.gone || here.orphaned || here.reset => {
-                here.unread -= data.len();
-                self.woken.extend(there.writer.take());
-                self.reset(stream, side);
+            StreamItem::Open(source) => return self.arrive_open(receiver.stream_id, source),
+            StreamItem::Data(data) if !socket.accepts_data() => {
+                // Discarding the data makes room in the peer's window.
+                socket.unread_len -= data.len();
+                self.tasks_to_wake.extend(peer.writer.take());
+                return self.reset(receiver);
             }
-            item => {
-                match item {
-                    StreamItem::Data(data) => here.inbox.push_back(data),
-                    StreamItem::Fin => here.ended = true,
-                    _ => here.reset = true,
-                }
-                if awake {
-                    let writer = here.writer.take_if(|_| here.reset);
-                    self.woken.extend(here.reader.take().into_iter().chain(writer));
-                }
+            StreamItem::Data(data) => socket.inbox.push_back(data),
+            StreamItem::Fin => socket.has_received_fin = true,
+            StreamItem::Reset => socket.is_reset = true,
+        }
+
+        if !self.paused.contains(&socket.addr) {
+            self.tasks_to_wake.extend(socket.reader.take());
+            if socket.is_reset {
+                self.tasks_to_wake.extend(socket.writer.take());
             }
         }
+    }
+
+    /// Decides whether the next item towards `receiver` resets its stream, because of a firewall or of the link's
+    /// random `reset` fault.
+    fn draw_reset(&mut self, receiver: SocketId) -> bool {
+        let Some(stream) = self.streams.get(&receiver.stream_id) else { return false };
+        let socket = stream.socket(receiver.side);
+        if !socket.is_open() {
+            return false;
+        }
+
+        let route = stream.route_to(receiver.side);
+        if !socket.is_reset && self.middleboxes.firewall(route) == Some(Firewall::TcpReset) {
+            return true;
+        }
+        let probability = self.link(route).reset;
+        self.random.happens(probability)
     }
 
     pub(super) fn poll_read(
         &mut self,
-        stream: u64,
-        side: usize,
+        id: SocketId,
         cx: &Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Some(sides) = self.streams.get_mut(&stream) else { return Poll::Ready(Ok(())) };
-        let (here, there) = pick(sides, side);
-        if self.paused.contains(&here.bound) {
-            here.reader = Some(cx.waker().clone());
+        let Some(stream) = self.streams.get_mut(&id.stream_id) else { return Poll::Ready(Ok(())) };
+        let (socket, peer) = stream.socket_and_peer(id.side);
+        if self.paused.contains(&socket.addr) {
+            socket.reader = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        let before = buf.remaining();
-        while let Some(data) = here.inbox.front_mut()
-            && buf.remaining() > 0
-        {
-            let length = data.len().min(buf.remaining());
-            buf.put_slice(&data[..length]);
-            data.advance(length);
-            if data.is_empty() {
-                here.inbox.pop_front();
-            }
-        }
-        let read = before - buf.remaining();
-        if read > 0 || before == 0 {
-            here.unread -= read;
-            if !self.paused.contains(&there.bound) {
-                self.woken.extend(there.writer.take());
+
+        let len = socket.read_inbox(buf);
+        if len > 0 || buf.remaining() == 0 {
+            // The read has made room in the peer's window.
+            if !self.paused.contains(&peer.addr) {
+                self.tasks_to_wake.extend(peer.writer.take());
             }
             return Poll::Ready(Ok(()));
         }
+
         // A proxy turns a reset into a FIN.
-        if here.orphaned || here.reset && !here.has_sidecar && !there.has_sidecar {
+        let is_proxied = socket.has_sidecar || peer.has_sidecar;
+        if socket.is_orphaned || (socket.is_reset && !is_proxied) {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
-        if here.ended || here.reset {
+        if socket.has_received_fin || socket.is_reset {
             return Poll::Ready(Ok(()));
         }
-        here.reader = Some(cx.waker().clone());
+        socket.reader = Some(cx.waker().clone());
         Poll::Pending
     }
+}
 
-    pub(super) fn poll_write(
-        &mut self,
-        stream: u64,
-        side: usize,
-        cx: &Context<'_>,
-        buf: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        let Some(sides) = self.streams.get_mut(&stream) else {
-            return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
-        };
-        let (here, there) = pick(sides, side);
-        let length = buf.len().min(WINDOW - there.unread);
-        if self.paused.contains(&here.bound)
-            || (length == 0 && !buf.is_empty() && !here.reset && !here.closed)
-        {
-            here.writer = Some(cx.waker().clone());
+// Closing streams.
+impl MemoryState {
+    pub(super) fn poll_shutdown(&mut self, id: SocketId, cx: &Context<'_>) -> Poll<io::Result<()>> {
+        let Some(stream) = self.streams.get_mut(&id.stream_id) else { return Poll::Ready(Ok(())) };
+        let socket = stream.socket_mut(id.side);
+        if self.paused.contains(&socket.addr) {
+            socket.writer = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        if here.reset || here.orphaned {
-            return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
-        }
-        if here.closed {
-            return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
-        }
-        if length > 0 {
-            there.unread += length;
-            let pair = (here.bound, there.bound);
-            self.stats.chunks += 1;
-            self.stats.bytes += length as u64;
-            self.record("chunk", pair, &buf[..length]);
-            if let Some(tap) = &self.tap {
-                tap.said(stream, side, &buf[..length]);
-            }
-            self.push(stream, 1 - side, StreamItem::Data(Bytes::copy_from_slice(&buf[..length])));
-        }
-        Poll::Ready(Ok(length))
-    }
 
-    pub(super) fn poll_shutdown(
-        &mut self,
-        stream: u64,
-        side: usize,
-        cx: &Context<'_>,
-    ) -> Poll<io::Result<()>> {
-        if let Some(sides) = self.streams.get_mut(&stream)
-            && self.paused.contains(&sides[side].bound)
-        {
-            sides[side].writer = Some(cx.waker().clone());
-            return Poll::Pending;
-        }
-        self.close(stream, side, StreamItem::Fin);
+        self.send_fin(id);
         Poll::Ready(Ok(()))
     }
 
-    /// Closes the outgoing direction of `side`, unless it is already closed.
-    fn close(&mut self, stream: u64, side: usize, last: StreamItem) {
-        let Some(sides) = self.streams.get_mut(&stream) else { return };
-        let pair = (sides[side].bound, sides[1 - side].bound);
-        // Do not send a FIN on a stream that has been reset.
-        let silent = sides[side].reset && matches!(last, StreamItem::Fin);
-        if silent || std::mem::replace(&mut sides[side].closed, true) {
+    /// Closes the outgoing direction of a socket, unless it is already closed or reset.
+    fn send_fin(&mut self, id: SocketId) {
+        let Some(stream) = self.streams.get_mut(&id.stream_id) else { return };
+        let (socket, peer) = stream.socket_and_peer(id.side);
+        if socket.is_reset || socket.has_sent_close {
             return;
         }
-        self.record("close", pair, if matches!(last, StreamItem::Fin) { b"fin" } else { b"reset" });
-        self.push(stream, 1 - side, last);
+        socket.has_sent_close = true;
+
+        let route = Route { from: socket.addr, to: peer.addr };
+        self.record("close", route, b"fin");
+        self.send_item(id.peer(), StreamItem::Fin);
     }
 
-    /// Resets one side of a stream. That side sees the error immediately, and the peer sees it when the reset
-    /// arrives.
-    pub(super) fn reset(&mut self, stream: u64, side: usize) {
-        let Some(sides) = self.streams.get_mut(&stream) else { return };
-        let here = &mut sides[side];
-        if std::mem::replace(&mut here.reset, true) {
+    /// Resets a socket, even if it has already sent a FIN. The socket sees the error immediately, and its peer sees
+    /// it when the reset arrives.
+    pub(super) fn reset(&mut self, id: SocketId) {
+        let Some(stream) = self.streams.get_mut(&id.stream_id) else { return };
+        let (socket, peer) = stream.socket_and_peer(id.side);
+        if socket.is_reset {
             return;
         }
-        self.woken.extend(here.reader.take().into_iter().chain(here.writer.take()));
-        // A side that has already sent a FIN can still send a reset.
-        here.closed = false;
-        self.close(stream, side, StreamItem::Reset);
+        socket.is_reset = true;
+        socket.has_sent_close = true;
+        self.tasks_to_wake.extend(socket.take_wakers());
+
+        let route = Route { from: socket.addr, to: peer.addr };
+        self.record("close", route, b"reset");
+        self.send_item(id.peer(), StreamItem::Reset);
     }
 
-    /// Resets every stream between two endpoints, at both ends simultaneously.
-    pub(super) fn reset_between(&mut self, one: SocketAddr, other: SocketAddr) {
-        let between = |[first, second]: &[Side; 2]| {
-            (first.bound, second.bound) == (one, other) || (first.bound, second.bound) == (other, one)
-        };
-        let broken: Vec<_> =
-            self.streams.iter().filter(|(_, sides)| between(sides)).map(|(&stream, _)| stream).collect();
-        broken.into_iter().for_each(|stream| self.reset_both(stream));
-    }
-
-    pub(super) fn reset_both(&mut self, stream: u64) {
+    /// Resets a stream at both ends simultaneously.
+    pub(super) fn reset_both(&mut self, stream_id: u64) {
         self.stats.broken += 1;
-        self.reset(stream, 0);
-        self.reset(stream, 1);
+        self.reset(SocketId::dialler(stream_id));
+        self.reset(SocketId::acceptor(stream_id));
     }
 
-    /// Returns the stream ID and the side of each stream end that matches `filter`.
-    pub(super) fn sides_where(&self, filter: impl Fn(&Side) -> bool) -> Vec<(u64, usize)> {
-        self.streams
-            .iter()
-            .flat_map(|(&stream, [first, second])| [(stream, 0, first), (stream, 1, second)])
-            .filter(|(_, _, side)| filter(side))
-            .map(|(stream, side, _)| (stream, side))
-            .collect()
+    /// Resets every stream between the two addresses of `route`, regardless of which of them has dialled.
+    pub(super) fn reset_between(&mut self, route: Route) {
+        let mut stream_ids = Vec::new();
+        for (&stream_id, stream) in self.streams.iter() {
+            let dialled_route = stream.route_to(Side::Acceptor);
+            if dialled_route == route || dialled_route == route.reversed() {
+                stream_ids.push(stream_id);
+            }
+        }
+
+        for stream_id in stream_ids {
+            self.reset_both(stream_id);
+        }
     }
 
     /// Closes every stream of an endpoint that has been unbound, as a kernel does when a process exits.
     pub(super) fn close_streams_of(&mut self, owner: u64) {
-        for (stream, side) in self.sides_where(|side| side.owner == Some(owner) && !side.gone) {
-            self.close_socket(stream, side);
-            let Some(sides) = self.streams.get_mut(&stream) else { continue };
-            let here = &mut sides[side];
-            here.orphaned = true;
-            self.woken.extend(here.reader.take().into_iter().chain(here.writer.take()));
+        let owned_sockets = self.find_sockets(|socket| socket.owner == Some(owner) && !socket.is_dropped);
+        for id in owned_sockets {
+            self.close_socket(id);
+            let Some(stream) = self.streams.get_mut(&id.stream_id) else { continue };
+            let socket = stream.socket_mut(id.side);
+            socket.is_orphaned = true;
+            self.tasks_to_wake.extend(socket.take_wakers());
         }
     }
 
-    /// Closes one side of a stream as `close(2)` does: with a reset if data is unread, and with a FIN
-    /// otherwise. The peer still receives the data already sent.
-    fn close_socket(&mut self, stream: u64, side: usize) {
-        if self.streams.get(&stream).is_some_and(|sides| !sides[side].inbox.is_empty()) {
-            self.reset(stream, side);
+    /// Closes a socket as `close(2)` does: with a reset if data is unread, and with a FIN otherwise. The peer still
+    /// receives the data already sent.
+    fn close_socket(&mut self, id: SocketId) {
+        let has_unread_data = self.socket(id).is_some_and(|socket| !socket.inbox.is_empty());
+        if has_unread_data {
+            self.reset(id);
         } else {
-            self.close(stream, side, StreamItem::Fin);
+            self.send_fin(id);
         }
     }
 
-    /// Drops one side of a stream.
-    pub(super) fn abandon(&mut self, stream: u64, side: usize) {
-        self.close_socket(stream, side);
-        let Some(sides) = self.streams.get_mut(&stream) else { return };
-        let (here, there) = pick(sides, side);
-        here.gone = true;
-        if there.gone {
-            self.streams.remove(&stream);
+    /// Closes a socket that has no handle any more. Forgets the stream once both of its sockets are dropped.
+    fn drop_socket(&mut self, id: SocketId) {
+        self.close_socket(id);
+
+        let Some(stream) = self.streams.get_mut(&id.stream_id) else { return };
+        let (socket, peer) = stream.socket_and_peer(id.side);
+        socket.is_dropped = true;
+        if peer.is_dropped {
+            self.streams.remove(&id.stream_id);
         }
     }
-}
-
-/// Returns the given side of a stream, followed by the opposite side.
-fn pick(sides: &mut [Side; 2], side: usize) -> (&mut Side, &mut Side) {
-    let [first, second] = sides;
-    if side == 0 { (first, second) } else { (second, first) }
 }

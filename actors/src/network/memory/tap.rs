@@ -6,6 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use memberlist_protocol::internal::{SortedMap, lock};
 
+use super::state::Route;
+use super::stream::{Side, SocketId};
+
 /// Maximum number of bytes that a tap stores. Further traffic is only counted.
 const MAX_CAPTURED_BYTES: usize = 256 << 20;
 
@@ -17,7 +20,8 @@ pub struct Tap(Arc<Mutex<Recording>>);
 struct Recording {
     datagrams: Vec<TappedDatagram>,
     streams: SortedMap<u64, TappedStream>,
-    bytes: usize,
+    captured_bytes: usize,
+    /// The number of datagrams and stream chunks that did not fit.
     missed: u64,
 }
 
@@ -48,7 +52,13 @@ impl TappedStream {
     /// Returns all bytes written by the dialler if `dialled` is true, or by the acceptor otherwise.
     #[must_use]
     pub fn of(&self, dialled: bool) -> Vec<u8> {
-        self.said.iter().filter(|(by, _)| *by == dialled).flat_map(|(_, bytes)| bytes.to_vec()).collect()
+        let mut bytes = Vec::new();
+        for (is_from_dialler, chunk) in &self.said {
+            if *is_from_dialler == dialled {
+                bytes.extend_from_slice(chunk);
+            }
+        }
+        bytes
     }
 }
 
@@ -75,36 +85,39 @@ impl Tap {
         self.lock().missed
     }
 
-    pub(super) fn datagram(&self, from: SocketAddr, to: SocketAddr, bytes: &[u8]) {
+    pub(super) fn record_datagram(&self, Route { from, to }: Route, datagram: &[u8]) {
         let mut recording = self.lock();
-        if recording.reserve(bytes) {
-            let bytes = Bytes::copy_from_slice(bytes);
-            recording.datagrams.push(TappedDatagram { from, to, bytes });
+        if !recording.try_reserve(datagram.len()) {
+            return;
         }
+        let bytes = Bytes::copy_from_slice(datagram);
+        recording.datagrams.push(TappedDatagram { from, to, bytes });
     }
 
-    pub(super) fn dialled(&self, stream: u64, from: SocketAddr, to: SocketAddr) {
-        self.lock().streams.insert(stream, TappedStream { from, to, said: Vec::new() });
+    pub(super) fn record_stream(&self, stream_id: u64, Route { from, to }: Route) {
+        self.lock().streams.insert(stream_id, TappedStream { from, to, said: Vec::new() });
     }
 
-    pub(super) fn said(&self, stream: u64, side: usize, bytes: &[u8]) {
+    pub(super) fn record_chunk(&self, writer: SocketId, chunk: &[u8]) {
         let mut recording = self.lock();
-        if recording.reserve(bytes)
-            && let Some(stream) = recording.streams.get_mut(&stream)
-        {
-            stream.said.push((side == 0, Bytes::copy_from_slice(bytes)));
+        if !recording.try_reserve(chunk.len()) {
+            return;
         }
+        // The stream is unknown if it was opened before the tap was installed.
+        let Some(stream) = recording.streams.get_mut(&writer.stream_id) else { return };
+        let is_from_dialler = writer.side == Side::Dialler;
+        stream.said.push((is_from_dialler, Bytes::copy_from_slice(chunk)));
     }
 }
 
 impl Recording {
-    fn reserve(&mut self, bytes: &[u8]) -> bool {
-        let reserve = self.bytes + bytes.len() <= MAX_CAPTURED_BYTES;
-        if reserve {
-            self.bytes += bytes.len();
-        } else {
+    /// Accounts for `len` more bytes. If they do not fit, counts a miss and returns false.
+    fn try_reserve(&mut self, len: usize) -> bool {
+        if self.captured_bytes + len > MAX_CAPTURED_BYTES {
             self.missed += 1;
+            return false;
         }
-        reserve
+        self.captured_bytes += len;
+        true
     }
 }

@@ -18,40 +18,58 @@ use tokio::net::TcpStream;
 pub(super) async fn connect(to: SocketAddr) -> io::Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(to), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_nonblocking(true)?;
-    queue_errors(&socket, to, true);
-    match socket.connect(&to.into()) {
-        Err(error) if error.raw_os_error() != Some(Errno::EINPROGRESS as i32) => return Err(error),
-        _ => {}
+    set_error_queue(&socket, to, ErrorQueue::Enabled);
+    if let Err(error) = socket.connect(&to.into())
+        && error.raw_os_error() != Some(Errno::EINPROGRESS as i32)
+    {
+        return Err(error);
     }
+
     let stream = TcpStream::from_std(socket.into())?;
     stream.ready(Interest::WRITABLE | Interest::ERROR).await?;
-    let error = stream.take_error()?;
-    if error.is_none() && stream.peer_addr().is_ok() {
-        // Otherwise an ICMP error would end the established connection, which normally survives one.
-        queue_errors(&stream, to, false);
-        return Ok(stream);
+    let socket_error = stream.take_error()?;
+    let is_connected = socket_error.is_none() && stream.peer_addr().is_ok();
+    if !is_connected {
+        return Err(dial_error(&stream, socket_error));
     }
-    match error {
-        Some(error) if !has_icmp_error(&stream) => Err(error),
-        Some(error) if error.kind() == io::ErrorKind::HostUnreachable => Err(error),
+
+    // With the error queue enabled, an ICMP error would end the established connection, which normally survives one.
+    set_error_queue(&stream, to, ErrorQueue::Disabled);
+    Ok(stream)
+}
+
+/// Returns the error to report for a connection attempt that has failed.
+fn dial_error(stream: &TcpStream, socket_error: Option<io::Error>) -> io::Error {
+    match socket_error {
+        Some(error) if !has_icmp_error(stream) => error,
+        Some(error) if error.kind() == io::ErrorKind::HostUnreachable => error,
         // If the ICMP error arrives during the `connect` call, it is only queued, and the socket has no error.
-        _ => Err(io::Error::new(
+        Some(_) | None => io::Error::new(
             io::ErrorKind::HostUnreachable,
             "connection rejected by a firewall or router (ICMP)",
-        )),
+        ),
     }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ErrorQueue {
+    Enabled,
+    Disabled,
 }
 
 /// Enables or disables the error queue. A sandbox may lack it, in which case ICMP errors look like refusals.
-fn queue_errors(socket: &impl AsFd, to: SocketAddr, on: bool) {
+fn set_error_queue(socket: &impl AsFd, to: SocketAddr, queue: ErrorQueue) {
+    let is_enabled = queue == ErrorQueue::Enabled;
     let _ = match to {
-        SocketAddr::V4(_) => setsockopt(socket, sockopt::Ipv4RecvErr, &on),
-        SocketAddr::V6(_) => setsockopt(socket, sockopt::Ipv6RecvErr, &on),
+        SocketAddr::V4(_) => setsockopt(socket, sockopt::Ipv4RecvErr, &is_enabled),
+        SocketAddr::V6(_) => setsockopt(socket, sockopt::Ipv6RecvErr, &is_enabled),
     };
 }
 
+/// Tries to take an entry from the socket's error queue. Returns true if there was one.
 fn has_icmp_error(stream: &TcpStream) -> bool {
-    recv(stream.as_raw_fd(), &mut [0], MsgFlags::MSG_ERRQUEUE | MsgFlags::MSG_DONTWAIT).is_ok()
+    let flags = MsgFlags::MSG_ERRQUEUE | MsgFlags::MSG_DONTWAIT;
+    recv(stream.as_raw_fd(), &mut [0], flags).is_ok()
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ fn icmp_firewall_fails_dials_drops_datagrams_and_stalls_streams() {
         let (mut dialled, mut accepted) = connect(&a, &b).await;
         network.set_firewall(host(2), Some(Firewall::Icmp));
         for (from, to) in [(&a, &b), (&b, &a)] {
-            assert_eq!(kind(from.dial(to.local_addr()).await), io::ErrorKind::HostUnreachable);
+            assert_eq!(error_kind(from.dial(to.local_addr()).await), io::ErrorKind::HostUnreachable);
             from.try_send(b"x", to.local_addr()).unwrap();
             assert_eq!(received_within(to, 100).await, None);
         }
@@ -43,12 +43,12 @@ fn resetting_firewall_refuses_dials_and_spares_only_idle_streams() {
         let (mut busy, mut busy_peer) = connect(&a, &b).await;
         let (closed, mut closed_peer) = connect(&a, &b).await;
         network.set_firewall(host(2), Some(Firewall::TcpReset));
-        assert_eq!(kind(a.dial(host(2)).await), io::ErrorKind::ConnectionRefused);
-        assert_eq!(kind(b.dial(host(1)).await), io::ErrorKind::ConnectionRefused);
+        assert_eq!(error_kind(a.dial(host(2)).await), io::ErrorKind::ConnectionRefused);
+        assert_eq!(error_kind(b.dial(host(1)).await), io::ErrorKind::ConnectionRefused);
         busy.write_all(b"x").await.unwrap();
         drop(closed);
         for stream in [&mut busy, &mut busy_peer, &mut closed_peer] {
-            assert_eq!(kind(stream.read(&mut [0]).await), io::ErrorKind::ConnectionReset);
+            assert_eq!(error_kind(stream.read(&mut [0]).await), io::ErrorKind::ConnectionReset);
         }
         network.set_firewall(host(2), None);
         assert_carries(&mut idle, &mut idle_peer).await;
@@ -129,8 +129,8 @@ fn stopped_sidecar_closes_its_streams_and_refuses_dials_until_it_restarts() {
         for (mut dialled, mut accepted) in streams {
             assert_eq!((read_all(&mut dialled).await, read_all(&mut accepted).await), (vec![], vec![]));
         }
-        assert_eq!(kind(a.dial(host(2)).await), io::ErrorKind::ConnectionRefused);
-        assert_eq!(kind(b.dial(host(1)).await), io::ErrorKind::ConnectionRefused);
+        assert_eq!(error_kind(a.dial(host(2)).await), io::ErrorKind::ConnectionRefused);
+        assert_eq!(error_kind(b.dial(host(1)).await), io::ErrorKind::ConnectionRefused);
         network.set_sidecar(host(2), Some(Sidecar::Running));
         let (mut dialled, mut accepted) = connect(&a, &b).await;
         assert_carries(&mut dialled, &mut accepted).await;
@@ -148,9 +148,9 @@ fn idle_timeout_counts_from_the_last_traffic_in_either_direction() {
         sleep(ms(400)).await;
         assert_carries(&mut accepted, &mut dialled).await;
         let last_traffic = Instant::now();
-        assert_eq!(kind(older.read(&mut [0]).await), io::ErrorKind::ConnectionReset);
+        assert_eq!(error_kind(older.read(&mut [0]).await), io::ErrorKind::ConnectionReset);
         assert!(last_traffic.elapsed() < ms(100));
-        assert_eq!(kind(accepted.read(&mut [0]).await), io::ErrorKind::ConnectionReset);
+        assert_eq!(error_kind(accepted.read(&mut [0]).await), io::ErrorKind::ConnectionReset);
         assert_eq!(last_traffic.elapsed(), ms(500));
     });
 }

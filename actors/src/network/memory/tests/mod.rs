@@ -1,3 +1,5 @@
+//! Tests of the in-memory network. They run in virtual time, so they can assert exact delays.
+
 use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::net::{IpAddr, Ipv4Addr};
@@ -18,18 +20,17 @@ type Stream = Box<dyn Connection>;
 
 /// Runs a test in an actix system whose clock is paused.
 fn simulate<F: Future>(test: F) -> F::Output {
-    actix_rt::System::with_tokio_rt(|| {
-        tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap()
-    })
-    .block_on(test)
+    let paused_runtime =
+        || tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
+    actix_rt::System::with_tokio_rt(paused_runtime).block_on(test)
 }
 
-fn host(n: u8) -> SocketAddr {
-    SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, n)), 7946)
+fn host(number: u8) -> SocketAddr {
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, number)), 7946)
 }
 
-fn ms(n: u64) -> Duration {
-    Duration::from_millis(n)
+fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
 }
 
 /// Spawns `task` as a separate tokio task, so that it is polled only when its own waker is woken.
@@ -40,32 +41,32 @@ fn spawn<T: 'static>(task: impl Future<Output = T> + 'static) -> tokio::task::Jo
 
 /// A waker that counts its wake-ups.
 #[derive(Default)]
-struct Count(AtomicUsize);
+struct WakeCounter(AtomicUsize);
 
-impl Wake for Count {
+impl Wake for WakeCounter {
     fn wake(self: Arc<Self>) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-impl Count {
+impl WakeCounter {
     fn take(&self) -> usize {
         self.0.swap(0, Ordering::Relaxed)
     }
 }
 
 /// Returns a link with a constant latency.
-fn steady(latency: u64) -> Link {
-    Link { latency: ms(latency)..ms(latency), ..Link::default() }
+fn steady(latency_ms: u64) -> Link {
+    Link { latency: ms(latency_ms)..ms(latency_ms), ..Link::default() }
 }
 
 async fn bind(network: &impl Network, addr: SocketAddr) -> Arc<dyn Endpoint> {
     network.bind(addr).await.unwrap()
 }
 
-/// Binds two hosts on a network with a constant latency.
-async fn pair(network: &MemoryNetwork, latency: u64) -> (Arc<dyn Endpoint>, Arc<dyn Endpoint>) {
-    network.set_default(steady(latency));
+/// Binds `host(1)` and `host(2)` on a network with a constant latency.
+async fn pair(network: &MemoryNetwork, latency_ms: u64) -> (Arc<dyn Endpoint>, Arc<dyn Endpoint>) {
+    network.set_default(steady(latency_ms));
     (bind(network, host(1)).await, bind(network, host(2)).await)
 }
 
@@ -76,15 +77,19 @@ async fn receive(endpoint: &Arc<dyn Endpoint>) -> (Vec<u8>, SocketAddr) {
     (buf[..length].to_vec(), from)
 }
 
-async fn received_within(endpoint: &Arc<dyn Endpoint>, limit: u64) -> Option<Vec<u8>> {
-    timeout(ms(limit), receive(endpoint)).await.ok().map(|(datagram, _)| datagram)
+async fn received_within(endpoint: &Arc<dyn Endpoint>, timeout_ms: u64) -> Option<Vec<u8>> {
+    let (datagram, _from) = timeout(ms(timeout_ms), receive(endpoint)).await.ok()?;
+    Some(datagram)
 }
 
 /// Returns all datagrams that are queued at an endpoint.
 fn drain(endpoint: &Arc<dyn Endpoint>) -> Vec<Vec<u8>> {
     let mut buf = [0; 2048];
-    std::iter::from_fn(|| endpoint.try_recv(&mut buf).ok().map(|(length, _)| buf[..length].to_vec()))
-        .collect()
+    let mut datagrams = Vec::new();
+    while let Ok((length, _from)) = endpoint.try_recv(&mut buf) {
+        datagrams.push(buf[..length].to_vec());
+    }
+    datagrams
 }
 
 async fn accept(endpoint: &Arc<dyn Endpoint>) -> (Stream, SocketAddr) {
@@ -94,26 +99,27 @@ async fn accept(endpoint: &Arc<dyn Endpoint>) -> (Stream, SocketAddr) {
 /// Opens a stream from `from` to `to`, and returns both ends.
 async fn connect(from: &Arc<dyn Endpoint>, to: &Arc<dyn Endpoint>) -> (Stream, Stream) {
     let dialled = from.dial(to.local_addr()).await.unwrap();
-    (dialled, accept(to).await.0)
+    let (accepted, _source) = accept(to).await;
+    (dialled, accepted)
 }
 
-fn kind<T>(result: io::Result<T>) -> io::ErrorKind {
+fn error_kind<T>(result: io::Result<T>) -> io::ErrorKind {
     result.err().map(|error| error.kind()).unwrap()
 }
 
 async fn read_all(stream: &mut Stream) -> Vec<u8> {
-    let mut all = Vec::new();
-    stream.read_to_end(&mut all).await.unwrap();
-    all
+    let mut bytes = Vec::new();
+    stream.read_to_end(&mut bytes).await.unwrap();
+    bytes
 }
 
 /// Writes until the stream has been blocked for a second. Returns the number of bytes written.
 async fn fill(stream: &mut Stream) -> usize {
-    let mut taken = 0;
+    let mut total = 0;
     while let Ok(written) = timeout(ms(1000), stream.write(&[7; 5000])).await {
-        taken += written.unwrap();
+        total += written.unwrap();
     }
-    taken
+    total
 }
 
 #[test]
@@ -161,7 +167,7 @@ fn datagram_larger_than_the_buffer_is_truncated() {
         let mut buf = [0; 4];
         assert_eq!(b.try_recv(&mut buf).unwrap(), (4, host(1)));
         assert_eq!(&buf, b"abcd");
-        assert_eq!(kind(b.try_recv(&mut buf)), io::ErrorKind::WouldBlock);
+        assert_eq!(error_kind(b.try_recv(&mut buf)), io::ErrorKind::WouldBlock);
     });
 }
 
@@ -273,7 +279,9 @@ fn partition_blocks_traffic_between_groups_but_not_within_them() {
                 }
             }
             tokio::time::sleep(ms(10)).await;
-            hosts.iter().for_each(|endpoint| reached.extend(drain(endpoint)));
+            for endpoint in &hosts {
+                reached.extend(drain(endpoint));
+            }
             reached.sort();
             reached
         };
@@ -325,10 +333,10 @@ fn an_address_is_free_again_once_its_endpoint_is_dropped() {
     simulate(async {
         let network = MemoryNetwork::new(8);
         let (a, b) = pair(&network, 2).await;
-        assert_eq!(kind(network.bind(host(1)).await), io::ErrorKind::AddrInUse);
+        assert_eq!(error_kind(network.bind(host(1)).await), io::ErrorKind::AddrInUse);
         let also_b = b.clone();
         drop(b);
-        assert_eq!(kind(network.bind(host(2)).await), io::ErrorKind::AddrInUse);
+        assert_eq!(error_kind(network.bind(host(2)).await), io::ErrorKind::AddrInUse);
         drop(also_b);
         a.try_send(b"vanishes", host(2)).unwrap();
         tokio::time::sleep(ms(5)).await;
@@ -394,7 +402,7 @@ fn a_shutdown_ends_one_direction_after_its_latency() {
         let start = Instant::now();
         dialled.write_all(b"last").await.unwrap();
         dialled.shutdown().await.unwrap();
-        assert_eq!(kind(dialled.write(b"more").await), io::ErrorKind::BrokenPipe);
+        assert_eq!(error_kind(dialled.write(b"more").await), io::ErrorKind::BrokenPipe);
         assert_eq!(read_all(&mut accepted).await, b"last");
         assert_eq!(start.elapsed(), ms(10));
         accepted.write_all(b"answer").await.unwrap();
@@ -414,8 +422,8 @@ fn dropped_stream_is_an_end_of_file_then_a_reset_for_a_peer_that_writes() {
         assert_eq!(read_all(&mut dialled).await, b"");
         dialled.write_all(b"anyone?").await.unwrap();
         tokio::time::sleep(ms(25)).await;
-        assert_eq!(kind(dialled.write(b"anyone?").await), io::ErrorKind::ConnectionReset);
-        assert_eq!(kind(dialled.read(&mut [0; 4]).await), io::ErrorKind::ConnectionReset);
+        assert_eq!(error_kind(dialled.write(b"anyone?").await), io::ErrorKind::ConnectionReset);
+        assert_eq!(error_kind(dialled.read(&mut [0; 4]).await), io::ErrorKind::ConnectionReset);
     });
 }
 
@@ -431,15 +439,15 @@ fn unbinding_closes_accepted_streams_and_resets_queued_streams() {
 
         let start = Instant::now();
         drop(b);
-        assert_eq!(kind(accepted.write(b"x").await), io::ErrorKind::ConnectionReset);
+        assert_eq!(error_kind(accepted.write(b"x").await), io::ErrorKind::ConnectionReset);
         let mut buf = [0; 6];
         dialled.read_exact(&mut buf).await.unwrap();
         assert_eq!(read_all(&mut dialled).await, b"");
-        assert_eq!(kind(waiting.read(&mut buf).await), io::ErrorKind::ConnectionReset);
+        assert_eq!(error_kind(waiting.read(&mut buf).await), io::ErrorKind::ConnectionReset);
         assert_eq!(start.elapsed(), ms(10));
         dialled.write_all(b"x").await.unwrap();
         tokio::time::sleep(ms(25)).await;
-        assert_eq!(kind(dialled.write(b"x").await), io::ErrorKind::ConnectionReset);
+        assert_eq!(error_kind(dialled.write(b"x").await), io::ErrorKind::ConnectionReset);
     });
 }
 
@@ -454,9 +462,9 @@ fn closing_with_unread_data_sends_a_reset() {
         second.write_all(b"unread").await.unwrap();
         tokio::time::sleep(ms(15)).await;
         drop(dropped);
-        assert_eq!(kind(first.read(&mut [0]).await), io::ErrorKind::ConnectionReset);
+        assert_eq!(error_kind(first.read(&mut [0]).await), io::ErrorKind::ConnectionReset);
         drop(b);
-        assert_eq!(kind(second.read(&mut [0]).await), io::ErrorKind::ConnectionReset);
+        assert_eq!(error_kind(second.read(&mut [0]).await), io::ErrorKind::ConnectionReset);
     });
 }
 
@@ -470,7 +478,7 @@ fn unbinding_wakes_readers_and_writers_on_both_sides() {
         fill(&mut near_writer).await;
         fill(&mut far_writer).await;
         let start = Instant::now();
-        let when = move |result: io::Result<usize>| (kind(result), start.elapsed());
+        let when = move |result: io::Result<usize>| (error_kind(result), start.elapsed());
         let waiting = [
             spawn(async move { when(near_reader.read_exact(&mut [0]).await) }),
             spawn(async move { when(near_writer.write(b"x").await) }),
@@ -495,7 +503,7 @@ fn a_dial_does_not_outlive_its_endpoint() {
         let (a, b) = pair(&network, 10).await;
         let dialling = a.dial(host(2));
         drop(a);
-        assert_eq!(kind(dialling.await), io::ErrorKind::ConnectionAborted);
+        assert_eq!(error_kind(dialling.await), io::ErrorKind::ConnectionAborted);
         assert!(timeout(ms(1000), accept(&b)).await.is_err());
     });
 }
@@ -507,7 +515,7 @@ fn dial_to_an_unbound_address_is_refused_after_one_latency() {
         let (a, b) = pair(&network, 10).await;
         drop(b);
         let start = Instant::now();
-        assert_eq!(kind(a.dial(host(2)).await), io::ErrorKind::ConnectionRefused);
+        assert_eq!(error_kind(a.dial(host(2)).await), io::ErrorKind::ConnectionRefused);
         assert_eq!(start.elapsed(), ms(10));
         assert_eq!((network.stats().dials, network.stats().refused), (1, 1));
     });
@@ -522,7 +530,7 @@ fn a_host_that_vanishes_during_the_handshake_resets_the_stream() {
             tokio::time::sleep(ms(15)).await;
             drop(b);
         });
-        assert_eq!(kind(dialled.unwrap().read(&mut [0]).await), io::ErrorKind::ConnectionReset);
+        assert_eq!(error_kind(dialled.unwrap().read(&mut [0]).await), io::ErrorKind::ConnectionReset);
     });
 }
 
@@ -547,7 +555,8 @@ fn dials_wait_while_either_direction_is_cut() {
         for _ in 0..10 {
             assert!(timeout(ms(100), a.dial(host(2))).await.is_err());
         }
-        let held = network.with(|state| state.held.get(&(host(1), host(2))).unwrap().len());
+        let held =
+            network.with_state(|state| state.held.get(&Route { from: host(1), to: host(2) }).unwrap().len());
         assert!(held <= 2, "{held} abandoned dials are still held");
         drop(b);
         assert!(timeout(ms(60_000), a.dial(host(2))).await.is_err(), "a refusal must not cross the cut");
@@ -628,7 +637,7 @@ fn a_reader_that_is_dropped_frees_a_writer_that_waits() {
         tokio::task::yield_now().await;
         drop(accepted);
         let written = timeout(ms(1000), writing).await.unwrap().unwrap();
-        assert_eq!(kind(written), io::ErrorKind::ConnectionReset);
+        assert_eq!(error_kind(written), io::ErrorKind::ConnectionReset);
     });
 }
 
@@ -647,7 +656,7 @@ fn paused_host_receives_nothing_until_it_is_resumed() {
 
         let mut buf = [0; 5];
         assert_eq!(received_within(&b, 1000).await, None);
-        assert_eq!(kind(b.try_recv(&mut buf)), io::ErrorKind::WouldBlock);
+        assert_eq!(error_kind(b.try_recv(&mut buf)), io::ErrorKind::WouldBlock);
         assert!(timeout(ms(1000), accept(&b)).await.is_err());
         assert!(timeout(ms(1000), accepted.read(&mut buf)).await.is_err());
 
@@ -668,7 +677,7 @@ fn paused_host_wakes_no_task_for_arrivals_until_it_is_resumed() {
         let (mut far_reader, mut full) = connect(&a, &b).await;
         fill(&mut full).await;
 
-        let counts: [Arc<Count>; 4] = std::array::from_fn(|_| Arc::default());
+        let counts: [Arc<WakeCounter>; 4] = std::array::from_fn(|_| Arc::default());
         let wakers = counts.clone().map(Waker::from);
         let mut wait = || {
             let [datagram, stream, chunk, room] = wakers.each_ref().map(Context::from_waker);
@@ -699,7 +708,7 @@ fn paused_host_sends_nothing_until_it_is_resumed() {
         let (a, b) = pair(&network, 1).await;
         let (mut dialled, mut accepted) = connect(&a, &b).await;
         network.pause(host(1));
-        assert_eq!(kind(a.try_send(b"x", host(2))), io::ErrorKind::WouldBlock);
+        assert_eq!(error_kind(a.try_send(b"x", host(2))), io::ErrorKind::WouldBlock);
         assert!(timeout(ms(1000), dialled.write(b"x")).await.is_err());
         assert!(timeout(ms(1000), dialled.shutdown()).await.is_err());
         let (written, stream, ()) = tokio::join!(dialled.write_all(b"late"), a.dial(host(2)), async {
@@ -733,8 +742,9 @@ fn an_earlier_delivery_is_not_kept_waiting_by_a_later_one() {
 fn network_lives_while_an_endpoint_or_stream_exists() {
     simulate(async {
         let network = MemoryNetwork::new(23);
-        let (shared, earlier) = (Arc::downgrade(&network.0), network.0.earlier.clone());
-        assert_eq!(Arc::strong_count(&earlier), 2);
+        let shared = Arc::downgrade(&network.0);
+        let driver_wakeup = network.0.driver_wakeup.clone();
+        assert_eq!(Arc::strong_count(&driver_wakeup), 2);
         let (a, b) = pair(&network, 1).await;
         drop(network);
         let (mut dialled, mut accepted) = connect(&a, &b).await;
@@ -744,7 +754,11 @@ fn network_lives_while_an_endpoint_or_stream_exists() {
         assert!(shared.strong_count() > 0);
         drop(accepted);
         tokio::time::sleep(ms(1)).await;
-        assert_eq!((shared.strong_count(), Arc::strong_count(&earlier)), (0, 1), "the driver has exited");
+        assert_eq!(
+            (shared.strong_count(), Arc::strong_count(&driver_wakeup)),
+            (0, 1),
+            "the driver has exited"
+        );
     });
 }
 
@@ -752,13 +766,13 @@ fn network_lives_while_an_endpoint_or_stream_exists() {
 fn an_idle_driver_ends_with_its_network() {
     simulate(async {
         let network = MemoryNetwork::new(23);
-        let earlier = network.0.earlier.clone();
+        let driver_wakeup = network.0.driver_wakeup.clone();
         let endpoints = pair(&network, 1).await;
         tokio::time::sleep(ms(10)).await;
-        assert_eq!(Arc::strong_count(&earlier), 3);
+        assert_eq!(Arc::strong_count(&driver_wakeup), 3);
         drop((network, endpoints));
         tokio::time::sleep(ms(1)).await;
-        assert_eq!(Arc::strong_count(&earlier), 1);
+        assert_eq!(Arc::strong_count(&driver_wakeup), 1);
     });
 }
 
@@ -779,12 +793,12 @@ fn closed_streams_leave_nothing_behind() {
         tokio::time::sleep(ms(5)).await;
         drop(b);
         assert_eq!(
-            network.with(|state| state.streams.len()),
+            network.with_state(|state| state.streams.len()),
             1,
             "only the stream that the dialler still holds remains"
         );
         drop(never_accepted);
-        assert_eq!(network.with(|state| state.streams.len()), 0);
+        assert_eq!(network.with_state(|state| state.streams.len()), 0);
     });
 }
 
@@ -804,26 +818,29 @@ fn network_can_be_reused_in_another_runtime() {
 #[test]
 fn waker_may_call_back_into_the_network() {
     /// A waker that receives and answers a datagram inside `wake`.
-    struct Eager(Arc<dyn Endpoint>, Mutex<Vec<u8>>);
+    struct Eager {
+        endpoint: Arc<dyn Endpoint>,
+        received: Mutex<Vec<u8>>,
+    }
 
     impl Wake for Eager {
         fn wake(self: Arc<Self>) {
             let mut buf = [0; 8];
-            let (length, from) = self.0.try_recv(&mut buf).unwrap();
-            self.1.lock().unwrap().extend(&buf[..length]);
-            self.0.try_send(b"ack", from).unwrap();
+            let (length, from) = self.endpoint.try_recv(&mut buf).unwrap();
+            self.received.lock().unwrap().extend(&buf[..length]);
+            self.endpoint.try_send(b"ack", from).unwrap();
         }
     }
 
     simulate(async {
         let network = MemoryNetwork::new(25);
         let (a, b) = pair(&network, 1).await;
-        let eager = Arc::new(Eager(b.clone(), Mutex::default()));
+        let eager = Arc::new(Eager { endpoint: b.clone(), received: Mutex::default() });
         let waker = eager.clone().into();
         assert!(b.poll_readable(&mut Context::from_waker(&waker)).is_pending());
         a.try_send(b"ping", host(2)).unwrap();
         assert_eq!(received_within(&a, 10).await.unwrap(), b"ack");
-        assert_eq!(*eager.1.lock().unwrap(), b"ping");
+        assert_eq!(*eager.received.lock().unwrap(), b"ping");
     });
 }
 
@@ -842,25 +859,28 @@ async fn gossip(network: MemoryNetwork) {
 
     let local = tokio::task::LocalSet::new();
     let mut tasks = tokio::task::JoinSet::new();
-    for (n, endpoint) in hosts.iter().cloned().enumerate() {
-        let next = move |heard: u8, step: usize| host(((n + step + usize::from(heard)) % 5) as u8);
-        tasks.spawn_local_on(
-            async move {
-                let mut heard = 0_u8;
-                loop {
-                    let (datagram, _) = receive(&endpoint).await;
-                    heard = heard.wrapping_add(datagram[0]);
-                    if let Some(left) = datagram[0].checked_sub(1) {
-                        endpoint.try_send(&[left, heard], next(heard, 1)).unwrap();
-                        endpoint.try_send(&[left, heard], next(heard, 2)).unwrap();
-                    }
-                }
-            },
-            &local,
-        );
+    for (index, endpoint) in hosts.iter().cloned().enumerate() {
+        tasks.spawn_local_on(forward_datagrams(index, endpoint), &local);
     }
     hosts[0].try_send(&[9, 0], host(1)).unwrap();
     local.run_until(tokio::time::sleep(Duration::from_secs(2))).await;
+}
+
+/// Runs one of the five hosts of [`gossip`]. The destinations depend on all datagrams received so far, so a
+/// different order of arrival changes the traffic.
+async fn forward_datagrams(index: usize, endpoint: Arc<dyn Endpoint>) {
+    let mut checksum = 0_u8;
+    loop {
+        let (datagram, _from) = receive(&endpoint).await;
+        let hops = datagram[0];
+        checksum = checksum.wrapping_add(hops);
+
+        let Some(remaining_hops) = hops.checked_sub(1) else { continue };
+        for step in [1, 2] {
+            let next_index = (index + step + usize::from(checksum)) % 5;
+            endpoint.try_send(&[remaining_hops, checksum], host(next_index as u8)).unwrap();
+        }
+    }
 }
 
 fn gossip_trace(seed: u64, hash_order: bool) -> Trace {
@@ -873,7 +893,9 @@ fn gossip_trace(seed: u64, hash_order: bool) -> Trace {
 
 #[test]
 fn traces_are_equal_for_one_seed_and_differ_for_another() {
-    let (first, second, other) = (gossip_trace(1, false), gossip_trace(1, false), gossip_trace(2, false));
+    let first = gossip_trace(1, false);
+    let second = gossip_trace(1, false);
+    let other = gossip_trace(2, false);
     assert!(first.counts()["datagram"] > 300, "{first:?}");
     assert_eq!(first.lines(), second.lines());
     assert_eq!((first.hash(), first.counts()), (second.hash(), second.counts()));
@@ -904,7 +926,9 @@ fn trace_records_datagrams_dials_chunks_and_closes() {
         tokio::time::sleep(ms(5)).await;
         // Dropping an end that is already closed records nothing.
         drop((accepted, second.1));
-        let (out, back) = ("10.0.0.1:7946->10.0.0.2:7946", "10.0.0.2:7946->10.0.0.1:7946");
+
+        let out = "10.0.0.1:7946->10.0.0.2:7946";
+        let back = "10.0.0.2:7946->10.0.0.1:7946";
         let expected = [
             format!("0 datagram {out} 1 01"),
             format!("0 lost {out} 1 02"),
@@ -921,41 +945,49 @@ fn trace_records_datagrams_dials_chunks_and_closes() {
 
 #[test]
 fn system_and_memory_network_agree_on_the_rules_of_a_stream() {
+    /// Returns what two endpoints observe during a short exchange.
     async fn conversation(network: impl Network) -> Vec<String> {
         let loopback = SocketAddr::from(([127, 0, 0, 1], 0));
-        let (a, b) = (bind(&network, loopback).await, bind(&network, loopback).await);
-        let mut said = Vec::new();
+        let a = bind(&network, loopback).await;
+        let b = bind(&network, loopback).await;
+        let mut observations = Vec::new();
+
         a.try_send(b"datagram", b.local_addr()).unwrap();
-        said.push(format!("{:?}", receive(&b).await.1 == a.local_addr()));
-        said.push(format!("{:?}", kind(b.try_recv(&mut [0; 8]))));
+        let (_datagram, from) = receive(&b).await;
+        observations.push(format!("{:?}", from == a.local_addr()));
+        observations.push(format!("{:?}", error_kind(b.try_recv(&mut [0; 8]))));
+
         let (mut dialled, mut accepted) = connect(&a, &b).await;
         dialled.write_all(b"question").await.unwrap();
         dialled.shutdown().await.unwrap();
-        said.push(String::from_utf8(read_all(&mut accepted).await).unwrap());
+        observations.push(String::from_utf8(read_all(&mut accepted).await).unwrap());
         accepted.write_all(b"answer").await.unwrap();
         drop(accepted);
-        said.push(String::from_utf8(read_all(&mut dialled).await).unwrap());
-        let gone = b.local_addr();
+        observations.push(String::from_utf8(read_all(&mut dialled).await).unwrap());
+
+        let unbound_addr = b.local_addr();
         drop(b);
-        said.push(format!("{:?}", kind(a.dial(gone).await)));
-        said
+        observations.push(format!("{:?}", error_kind(a.dial(unbound_addr).await)));
+        observations
     }
+
     let memory = simulate(conversation(MemoryNetwork::new(27)));
     let system = actix_rt::System::new().block_on(conversation(SystemNetwork));
     assert_eq!(memory, system);
 }
 
 /// Sends `count` numbered datagrams 2 ms apart, and returns the datagrams that arrive.
-async fn arrived(network: &MemoryNetwork, link: Link, count: u8) -> Vec<Vec<u8>> {
+async fn send_numbered(network: &MemoryNetwork, link: Link, count: u8) -> Vec<Vec<u8>> {
     let (a, b) = pair(network, 1).await;
     network.set_link(host(1), host(2), link);
-    let mut all = Vec::new();
-    for i in 0..count {
-        a.try_send(&[i; 40], host(2)).unwrap();
+
+    let mut received = Vec::new();
+    for number in 0..count {
+        a.try_send(&[number; 40], host(2)).unwrap();
         tokio::time::sleep(ms(2)).await;
-        all.extend(drain(&b));
+        received.extend(drain(&b));
     }
-    all
+    received
 }
 
 #[test]
@@ -963,7 +995,7 @@ fn burst_losses_are_consecutive() {
     simulate(async {
         let network = MemoryNetwork::new(1);
         let bursts = Some(Bursts { begin: 0.05, end: 0.2, loss: 1.0 });
-        let all = arrived(&network, Link { bursts, ..steady(1) }, 250).await;
+        let all = send_numbered(&network, Link { bursts, ..steady(1) }, 250).await;
         let lost: Vec<_> = (0..250u8).filter(|i| !all.iter().any(|each| each[0] == *i)).collect();
         assert_eq!(network.stats().lost, lost.len() as u64);
         let runs = 1 + lost.windows(2).filter(|two| two[1] != two[0] + 1).count();
@@ -985,17 +1017,22 @@ fn only_datagrams_above_the_size_limit_are_lost() {
 }
 
 #[test]
-fn corruption_keeps_the_length_and_truncation_keeps_a_prefix() {
+fn corruption_keeps_the_length() {
     simulate(async {
         let network = MemoryNetwork::new(1);
-        let all = arrived(&network, Link { corrupt: 1.0, ..steady(1) }, 20).await;
+        let all = send_numbered(&network, Link { corrupt: 1.0, ..steady(1) }, 20).await;
         assert_eq!(all.len(), 20);
         let spoilt = all.iter().zip(0..).filter(|(each, i)| each.len() == 40 && **each != [*i; 40]).count();
         // Flipping the same bit twice leaves a datagram unchanged.
         assert!(spoilt >= 18, "{spoilt}");
+    });
+}
 
+#[test]
+fn truncation_keeps_a_prefix() {
+    simulate(async {
         let network = MemoryNetwork::new(1);
-        let all = arrived(&network, Link { truncate: 1.0, ..steady(1) }, 20).await;
+        let all = send_numbered(&network, Link { truncate: 1.0, ..steady(1) }, 20).await;
         assert!(all.iter().zip(0..).all(|(each, i)| each.len() < 40 && each.iter().all(|byte| *byte == i)));
         assert_eq!((all.len(), network.stats().spoilt), (20, 20));
     });
@@ -1005,7 +1042,7 @@ fn corruption_keeps_the_length_and_truncation_keeps_a_prefix() {
 fn replayed_datagrams_repeat_earlier_ones_and_replace_none() {
     simulate(async {
         let network = MemoryNetwork::new(1);
-        let all = arrived(&network, Link { replay: 1.0, ..steady(1) }, 20).await;
+        let all = send_numbered(&network, Link { replay: 1.0, ..steady(1) }, 20).await;
         let again = network.stats().replayed as usize;
         assert_eq!(
             (all.len(), again),
@@ -1026,7 +1063,7 @@ fn refusing_link_fails_dials_but_passes_datagrams() {
         let network = MemoryNetwork::new(1);
         let (a, b) = pair(&network, 1).await;
         network.set_link(host(1), host(2), Link { refuse: true, ..steady(1) });
-        assert_eq!(kind(a.dial(host(2)).await), io::ErrorKind::ConnectionRefused);
+        assert_eq!(error_kind(a.dial(host(2)).await), io::ErrorKind::ConnectionRefused);
         a.try_send(b"x", host(2)).unwrap();
         assert_eq!(received_within(&b, 10).await, Some(b"x".to_vec()));
         connect(&b, &a).await;
@@ -1058,8 +1095,8 @@ fn random_reset_breaks_the_stream_on_both_sides() {
         network.set_link(host(1), host(2), Link { reset: 1.0, ..steady(1) });
         one.write_all(b"hello").await.unwrap();
         let mut buf = [0; 5];
-        assert_eq!(kind(other.read_exact(&mut buf).await), io::ErrorKind::ConnectionReset);
-        assert_eq!(kind(one.read_exact(&mut buf).await), io::ErrorKind::ConnectionReset);
+        assert_eq!(error_kind(other.read_exact(&mut buf).await), io::ErrorKind::ConnectionReset);
+        assert_eq!(error_kind(one.read_exact(&mut buf).await), io::ErrorKind::ConnectionReset);
         assert_eq!(network.stats().broken, 1);
     });
 }
@@ -1070,10 +1107,11 @@ fn streams_between_two_hosts_can_be_reset_and_others_stay() {
         let network = MemoryNetwork::new(1);
         let (a, b) = pair(&network, 1).await;
         let c = bind(&network, host(3)).await;
-        let ((mut one, _other), (mut third, mut fourth)) = (connect(&a, &b).await, connect(&a, &c).await);
+        let (mut one, _other) = connect(&a, &b).await;
+        let (mut third, mut fourth) = connect(&a, &c).await;
         network.reset_streams(host(2), host(1));
         let mut buf = [0; 1];
-        assert_eq!(kind(one.read_exact(&mut buf).await), io::ErrorKind::ConnectionReset);
+        assert_eq!(error_kind(one.read_exact(&mut buf).await), io::ErrorKind::ConnectionReset);
         third.write_all(b"x").await.unwrap();
         fourth.read_exact(&mut buf).await.unwrap();
     });
@@ -1085,8 +1123,8 @@ fn host_whose_sends_fail_reports_errors_and_still_receives() {
         let network = MemoryNetwork::new(1);
         let (a, b) = pair(&network, 1).await;
         network.fail_sends(host(1), Some(io::ErrorKind::NetworkUnreachable));
-        assert_eq!(kind(a.try_send(b"x", host(2))), io::ErrorKind::NetworkUnreachable);
-        assert_eq!(kind(a.dial(host(2)).await), io::ErrorKind::NetworkUnreachable);
+        assert_eq!(error_kind(a.try_send(b"x", host(2))), io::ErrorKind::NetworkUnreachable);
+        assert_eq!(error_kind(a.dial(host(2)).await), io::ErrorKind::NetworkUnreachable);
         b.try_send(b"y", host(1)).unwrap();
         assert_eq!(received_within(&a, 10).await, Some(b"y".to_vec()));
         network.fail_sends(host(1), None);
@@ -1096,15 +1134,21 @@ fn host_whose_sends_fail_reports_errors_and_still_receives() {
     });
 }
 
+/// Sets the segment loss from `host(1)` to `host(2)`, and in the opposite direction.
+fn set_segment_loss(network: &MemoryNetwork, forward_loss: f64, return_loss: f64) {
+    network.set_link(host(1), host(2), Link { segment_loss: forward_loss, ..steady(1) });
+    network.set_link(host(2), host(1), Link { segment_loss: return_loss, ..steady(1) });
+}
+
 /// Makes `count` connection attempts over a link with segment loss. Returns their durations in milliseconds,
 /// in ascending order. A failed attempt is represented by `None`.
-async fn dials(there: f64, back: f64, count: u64) -> Vec<Option<u128>> {
+async fn dial_times(forward_loss: f64, return_loss: f64, count: u64) -> Vec<Option<u128>> {
     let mut times = Vec::new();
     for seed in 0..count {
         let network = MemoryNetwork::new(seed);
         let (a, b) = pair(&network, 1).await;
-        network.set_link(host(1), host(2), Link { segment_loss: there, ..steady(1) });
-        network.set_link(host(2), host(1), Link { segment_loss: back, ..steady(1) });
+        set_segment_loss(&network, forward_loss, return_loss);
+
         let begin = Instant::now();
         match a.dial(b.local_addr()).await {
             Ok(_) => times.push(Some(begin.elapsed().as_millis())),
@@ -1121,36 +1165,42 @@ async fn dials(there: f64, back: f64, count: u64) -> Vec<Option<u128>> {
 #[test]
 fn dial_is_retried_after_one_two_and_four_seconds_if_segments_are_lost() {
     simulate(async {
-        let times = dials(0.1, 0.1, 200).await;
+        let times = dial_times(0.1, 0.1, 200).await;
         let at_once = times.iter().filter(|time| **time == Some(2)).count();
         assert!((140..=180).contains(&at_once), "{at_once} of 200, expected a fraction of 0.9 * 0.9");
         assert!(times.iter().all(|time| time.is_some_and(|time| (time - 2) / 1000 < 15)), "{times:?}");
+    });
+}
 
-        for (there, back) in [(0.8, 0.0), (0.0, 0.8)] {
-            let times = dials(there, back, 200).await;
+#[test]
+fn dial_is_slow_or_times_out_under_heavy_loss_in_either_direction() {
+    simulate(async {
+        for (forward_loss, return_loss) in [(0.8, 0.0), (0.0, 0.8)] {
+            let times = dial_times(forward_loss, return_loss, 200).await;
             let median = times[100].expect("at least half of the dials succeed");
             assert!((3_000..16_000).contains(&median), "{median} ms");
             let failed = times.iter().filter(|time| time.is_none()).count();
             assert!((20..=65).contains(&failed), "{failed} of 200, expected a fraction of 0.8 ^ 7");
         }
-        assert!(dials(1.0, 0.0, 3).await.iter().all(Option::is_none));
+        assert!(dial_times(1.0, 0.0, 3).await.iter().all(Option::is_none));
     });
 }
 
 /// Sends `count` chunks of `size` bytes over a stream with segment loss, waiting for each chunk to arrive
 /// intact. Returns the total time.
-async fn carry(there: f64, back: f64, count: u8, size: usize) -> Duration {
+async fn transfer_time(forward_loss: f64, return_loss: f64, count: u8, size: usize) -> Duration {
     let network = MemoryNetwork::new(1);
     let (a, b) = pair(&network, 1).await;
-    let (mut one, mut other) = connect(&a, &b).await;
-    network.set_link(host(1), host(2), Link { segment_loss: there, ..steady(1) });
-    network.set_link(host(2), host(1), Link { segment_loss: back, ..steady(1) });
+    let (mut dialled, mut accepted) = connect(&a, &b).await;
+    set_segment_loss(&network, forward_loss, return_loss);
+
     let begin = Instant::now();
-    for i in 0..count {
-        one.write_all(&vec![i; size]).await.unwrap();
-        let mut read = vec![0; size];
-        other.read_exact(&mut read).await.unwrap();
-        assert_eq!(read, vec![i; size]);
+    for number in 0..count {
+        let chunk = vec![number; size];
+        dialled.write_all(&chunk).await.unwrap();
+        let mut received = vec![0; size];
+        accepted.read_exact(&mut received).await.unwrap();
+        assert_eq!(received, chunk);
     }
     begin.elapsed()
 }
@@ -1158,16 +1208,16 @@ async fn carry(there: f64, back: f64, count: u8, size: usize) -> Duration {
 #[test]
 fn segment_loss_delays_a_stream_without_losing_data() {
     simulate(async {
-        assert_eq!(carry(0.0, 0.0, 100, 1000).await, ms(100));
-        let little = carry(0.1, 0.1, 100, 1000).await;
+        assert_eq!(transfer_time(0.0, 0.0, 100, 1000).await, ms(100));
+        let little = transfer_time(0.1, 0.1, 100, 1000).await;
         assert!(
             (ms(1_000)..ms(6_000)).contains(&little),
             "{little:?}: one chunk in ten should wait at least 200 ms"
         );
-        let much = carry(0.8, 0.0, 100, 1000).await;
+        let much = transfer_time(0.8, 0.0, 100, 1000).await;
         assert!(much > ms(60_000), "{much:?}");
         // A large chunk has enough segments to trigger fast retransmits.
-        let long = carry(0.1, 0.1, 1, 60_000).await;
+        let long = transfer_time(0.1, 0.1, 1, 60_000).await;
         assert!(long > ms(10) && long < ms(2_000), "{long:?}");
     });
 }
@@ -1175,7 +1225,7 @@ fn segment_loss_delays_a_stream_without_losing_data() {
 #[test]
 fn lost_acknowledgements_block_a_stream_after_one_window() {
     simulate(async {
-        assert_eq!(carry(0.0, 1.0, 10, 1000).await, ms(10));
+        assert_eq!(transfer_time(0.0, 1.0, 10, 1000).await, ms(10));
         let network = MemoryNetwork::new(1);
         let (a, b) = pair(&network, 1).await;
         let (mut one, mut other) = connect(&a, &b).await;
@@ -1268,45 +1318,51 @@ fn links_take_precedence_in_the_order_pair_sender_receiver() {
 /// the timer fires, the elapsed time in milliseconds is stored in the returned atomic.
 async fn serve(network: &MemoryNetwork, addr: SocketAddr) -> Arc<AtomicUsize> {
     let (endpoint, process) = Process::start(async { (bind(network, addr).await, Process::current()) }).await;
-    let timer = Arc::new(AtomicUsize::new(0));
-    let took = timer.clone();
-    spawn(process.run(async move {
-        let begin = Instant::now();
-        tokio::time::sleep(ms(100)).await;
-        took.store(begin.elapsed().as_millis() as usize, Ordering::Relaxed);
-    }));
-    let (datagrams, streams) = (endpoint.clone(), endpoint);
-    spawn(process.run(async move {
-        loop {
-            let (datagram, from) = receive(&datagrams).await;
-            datagrams.try_send(&datagram, from).unwrap();
-        }
-    }));
-    spawn(process.run(async move {
-        loop {
-            let mut stream = accept(&streams).await.0;
-            let mut question = [0; 4];
-            stream.read_exact(&mut question).await.unwrap();
-            stream.write_all(&question).await.unwrap();
-        }
-    }));
-    timer
+
+    let timer_ms = Arc::new(AtomicUsize::new(0));
+    spawn(process.run(measure_timer(timer_ms.clone())));
+    spawn(process.run(echo_datagrams(endpoint.clone())));
+    spawn(process.run(echo_streams(endpoint)));
+    timer_ms
+}
+
+async fn measure_timer(elapsed_ms: Arc<AtomicUsize>) {
+    let begin = Instant::now();
+    tokio::time::sleep(ms(100)).await;
+    elapsed_ms.store(begin.elapsed().as_millis() as usize, Ordering::Relaxed);
+}
+
+async fn echo_datagrams(endpoint: Arc<dyn Endpoint>) {
+    loop {
+        let (datagram, from) = receive(&endpoint).await;
+        endpoint.try_send(&datagram, from).unwrap();
+    }
+}
+
+async fn echo_streams(endpoint: Arc<dyn Endpoint>) {
+    loop {
+        let (mut stream, _source) = accept(&endpoint).await;
+        let mut request = [0; 4];
+        stream.read_exact(&mut request).await.unwrap();
+        stream.write_all(&request).await.unwrap();
+    }
 }
 
 /// Opens a stream to the echo server at `to`. Returns the time until the stream opened and the time until the
 /// echo arrived, in milliseconds. Each step times out after a minute.
-async fn ask(from: &Arc<dyn Endpoint>, to: SocketAddr) -> (io::Result<u64>, Option<u64>) {
+async fn request_echo(from: &Arc<dyn Endpoint>, to: SocketAddr) -> (io::Result<u64>, Option<u64>) {
     let begin = Instant::now();
-    let now = || begin.elapsed().as_millis() as u64;
+    let elapsed_ms = || begin.elapsed().as_millis() as u64;
     let mut stream = match timeout(ms(60_000), from.dial(to)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(refused)) => return (Err(refused), None),
         Err(_) => return (Err(io::ErrorKind::TimedOut.into()), None),
     };
-    let dialled = now();
+    let dial_ms = elapsed_ms();
+
     stream.write_all(b"well").await.unwrap();
-    let answer = timeout(ms(60_000), stream.read_exact(&mut [0; 4])).await;
-    (Ok(dialled), answer.ok().map(|_| now()))
+    let has_response = timeout(ms(60_000), stream.read_exact(&mut [0; 4])).await.is_ok();
+    (Ok(dial_ms), has_response.then(elapsed_ms))
 }
 
 #[test]
@@ -1315,19 +1371,17 @@ fn dial_distinguishes_running_stopped_frozen_and_unbound_hosts() {
         let network = MemoryNetwork::new(1);
         let (a, _) = pair(&network, 10).await;
         let timer = serve(&network, host(3)).await;
-        assert!(matches!(ask(&a, host(3)).await, (Ok(20), Some(40))));
+        assert!(matches!(request_echo(&a, host(3)).await, (Ok(20), Some(40))));
         network.stop(host(3));
-        assert!(matches!(ask(&a, host(3)).await, (Ok(20), None)));
+        assert!(matches!(request_echo(&a, host(3)).await, (Ok(20), None)));
         network.continue_process(host(3));
         network.freeze(host(3));
-        assert!(
-            matches!(ask(&a, host(3)).await, (Err(error), None) if error.kind() == io::ErrorKind::TimedOut)
-        );
+        let frozen = request_echo(&a, host(3)).await;
+        assert!(matches!(frozen, (Err(error), None) if error.kind() == io::ErrorKind::TimedOut));
         network.thaw(host(3));
-        assert!(matches!(ask(&a, host(3)).await, (Ok(20), Some(40))));
-        assert!(
-            matches!(ask(&a, host(4)).await, (Err(error), None) if error.kind() == io::ErrorKind::ConnectionRefused)
-        );
+        assert!(matches!(request_echo(&a, host(3)).await, (Ok(20), Some(40))));
+        let unbound = request_echo(&a, host(4)).await;
+        assert!(matches!(unbound, (Err(error), None) if error.kind() == io::ErrorKind::ConnectionRefused));
         assert!(timer.load(Ordering::Relaxed) > 60_000, "the timer was suspended too");
     });
 }
@@ -1342,17 +1396,17 @@ fn stopped_process_keeps_datagrams_but_frozen_host_loses_them() {
             let timer = serve(&network, addr).await;
             tokio::time::sleep(ms(50)).await;
             if frozen {
-                network.freeze(addr)
+                network.freeze(addr);
             } else {
-                network.stop(addr)
+                network.stop(addr);
             }
             a.try_send(b"kept", addr).unwrap();
             assert_eq!(received_within(&a, 5_000).await, None);
             assert_eq!(timer.load(Ordering::Relaxed), 0);
             if frozen {
-                network.thaw(addr)
+                network.thaw(addr);
             } else {
-                network.continue_process(addr)
+                network.continue_process(addr);
             }
             assert_eq!(received_within(&a, 11).await, answers);
             assert_eq!(timer.load(Ordering::Relaxed), 5_050, "the overdue timer fires immediately on resume");
