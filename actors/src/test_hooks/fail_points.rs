@@ -1,5 +1,8 @@
 //! Fail points, at which a test can inject panics into a node's actors. Without the `testing` feature, they
 //! do nothing.
+//!
+//! A fail point is the start of one actor's handler for one kind of message. A test *arms* the fail point in a
+//! node's `Strikes`, and the handler then panics once.
 
 #[cfg(not(feature = "testing"))]
 #[derive(Clone, Default)]
@@ -32,42 +35,58 @@ pub(crate) mod testing {
     /// A set of fail points that inject panics into a node's actors. Clones share the same state.
     #[derive(Clone, Debug, Default)]
     #[doc(alias = "fail points")]
-    pub struct Strikes(Arc<Mutex<StrikePlan>>);
+    pub struct Strikes(Arc<Mutex<StrikeState>>);
 
     #[derive(Debug, Default)]
-    struct StrikePlan {
+    struct StrikeState {
+        /// The fail points that will panic when they are next reached.
         armed: Vec<Pair>,
+        /// The number of injected panics per fail point.
         hits: BTreeMap<Pair, u64>,
-        heard: Tally,
-        met: Tally,
+        /// The number of messages per fail point.
+        messages: Tally,
+        /// The number of membership updates per member state and kind of update.
+        updates: Tally,
     }
 
     /// Counts how often each pair of strings occurs. Every message updates a count, so the lookup must be
-    /// fast. The tally therefore compares strings by pointer instead of by content. `read` later merges
+    /// fast. The tally therefore compares strings by pointer instead of by content. `totals` later merges
     /// entries that have equal content.
     #[derive(Debug, Default)]
-    struct Tally(Vec<(Pair, u64)>);
+    struct Tally {
+        entries: Vec<TallyEntry>,
+    }
+
+    #[derive(Debug)]
+    struct TallyEntry {
+        pair: Pair,
+        count: u64,
+    }
 
     impl Tally {
-        fn count(&mut self, pair: Pair) {
-            let same = |known: &Pair| std::ptr::eq(known.0, pair.0) && std::ptr::eq(known.1, pair.1);
-            match self.0.iter().position(|(known, _)| same(known)) {
-                Some(at) => {
-                    self.0[at].1 += 1;
-                    // Frequent pairs move to the front.
-                    self.0.swap(at, at.saturating_sub(1));
-                }
-                None => self.0.push((pair, 1)),
-            }
+        fn increment(&mut self, pair: Pair) {
+            let Some(index) = self.entries.iter().position(|entry| have_same_pointers(entry.pair, pair))
+            else {
+                self.entries.push(TallyEntry { pair, count: 1 });
+                return;
+            };
+            self.entries[index].count += 1;
+
+            // Each hit moves the entry one place forward, so that frequent pairs are found first.
+            self.entries.swap(index, index.saturating_sub(1));
         }
 
-        fn read(&self) -> BTreeMap<Pair, u64> {
-            let mut all = BTreeMap::new();
-            for (pair, n) in &self.0 {
-                *all.entry(*pair).or_default() += n;
+        fn totals(&self) -> BTreeMap<Pair, u64> {
+            let mut totals = BTreeMap::new();
+            for entry in &self.entries {
+                *totals.entry(entry.pair).or_default() += entry.count;
             }
-            all
+            totals
         }
+    }
+
+    fn have_same_pointers((left_name, left_kind): Pair, (right_name, right_kind): Pair) -> bool {
+        std::ptr::eq(left_name, right_name) && std::ptr::eq(left_kind, right_kind)
     }
 
     impl Strikes {
@@ -89,25 +108,27 @@ pub(crate) mod testing {
 
         /// Returns the number of messages that reached each fail point.
         pub fn heard(&self) -> BTreeMap<Pair, u64> {
-            self.lock().heard.read()
+            self.lock().messages.totals()
         }
 
         /// Returns the number of membership updates that the node has processed. The key of each count is a
         /// pair: the affected member's state, and the kind of update.
         pub fn met(&self) -> BTreeMap<Pair, u64> {
-            self.lock().met.read()
+            self.lock().updates.totals()
         }
 
-        fn lock(&self) -> MutexGuard<'_, StrikePlan> {
+        fn lock(&self) -> MutexGuard<'_, StrikeState> {
             lock(&self.0)
         }
 
-        fn take(&self, pair: Pair) -> bool {
-            let mut plan = self.lock();
-            plan.heard.count(pair);
-            let Some(at) = plan.armed.iter().position(|armed| *armed == pair) else { return false };
-            plan.armed.swap_remove(at);
-            *plan.hits.entry(pair).or_default() += 1;
+        /// Counts a message that has reached a fail point. If the fail point is armed, disarms it and returns true.
+        fn trigger(&self, pair: Pair) -> bool {
+            let mut state = self.lock();
+            state.messages.increment(pair);
+
+            let Some(index) = state.armed.iter().position(|armed| *armed == pair) else { return false };
+            state.armed.swap_remove(index);
+            *state.hits.entry(pair).or_default() += 1;
             true
         }
     }
@@ -120,22 +141,26 @@ pub(crate) mod testing {
     }
 
     impl Hooks {
+        /// Panics if a test has armed this fail point.
         pub(crate) fn fail_point(&self, actor: &'static str, kind: &'static str) {
-            if self.strikes.as_ref().is_some_and(|strikes| strikes.take((actor, kind))) {
+            let Some(strikes) = &self.strikes else { return };
+            let was_armed = strikes.trigger((actor, kind));
+            if was_armed {
                 panic!("struck: {actor} at {kind}");
             }
         }
 
         /// Counts a membership update by its kind and the member's state.
-        pub(crate) fn count_update(&self, kind: &'static str, state: impl FnOnce() -> &'static str) {
+        pub(crate) fn count_update(&self, kind: &'static str, member_state: impl FnOnce() -> &'static str) {
             if let Some(strikes) = &self.strikes {
-                strikes.lock().met.count((state(), kind));
+                strikes.lock().updates.increment((member_state(), kind));
             }
         }
 
-        pub(crate) fn record(&self, kind: &'static str, who: &dyn Display, bytes: &[u8]) {
+        /// Adds an event to the node's trace, if it has one.
+        pub(crate) fn record(&self, kind: &'static str, subject: &dyn Display, bytes: &[u8]) {
             if let Some(trace) = &self.trace {
-                trace.record(kind, who, bytes);
+                trace.record(kind, subject, bytes);
             }
         }
     }

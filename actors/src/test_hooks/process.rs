@@ -7,8 +7,8 @@ pub(crate) struct Process(());
 
 #[cfg(not(feature = "testing"))]
 impl Process {
-    pub(crate) fn start<F>(node: F) -> F {
-        node
+    pub(crate) fn start<F>(startup: F) -> F {
+        startup
     }
 
     pub(crate) fn current() -> Self {
@@ -47,18 +47,20 @@ mod testing {
 
     #[derive(Default)]
     struct ProcessState {
-        stopped: AtomicBool,
+        is_stopped: AtomicBool,
         /// The tasks that were woken while the process was suspended.
-        woken: Mutex<Vec<Waker>>,
+        deferred_tasks: Mutex<Vec<Waker>>,
     }
 
     impl Process {
         /// Runs a node's startup future in a new simulated process.
-        pub(crate) fn start<F: Future>(node: F) -> impl Future<Output = F::Output> {
-            let (mut process, mut node) = (Some(Self::default()), Box::pin(node));
+        pub(crate) fn start<F: Future>(startup: F) -> impl Future<Output = F::Output> {
+            let mut process = Some(Self::default());
+            let mut startup = Box::pin(startup);
             poll_fn(move |cx| {
+                // Other tasks run between two polls, so the process is swapped in only for the duration of a poll.
                 STARTING.with_borrow_mut(|starting| swap(starting, &mut process));
-                let polled = node.as_mut().poll(cx);
+                let polled = startup.as_mut().poll(cx);
                 STARTING.with_borrow_mut(|starting| swap(starting, &mut process));
                 polled
             })
@@ -77,34 +79,35 @@ mod testing {
 
         /// Suspends all tasks from their next poll onwards.
         pub(crate) fn stop(&self) {
-            self.0.stopped.store(true, Relaxed);
+            self.0.is_stopped.store(true, Relaxed);
         }
 
         /// Resumes the process. Returns the wakers of the tasks that were woken in the meantime, for example
         /// by a timer.
         pub(crate) fn resume(&self) -> Vec<Waker> {
-            let mut woken = self.woken();
-            self.0.stopped.store(false, Relaxed);
-            woken.drain(..).collect()
+            let mut deferred_tasks = self.deferred_tasks();
+            self.0.is_stopped.store(false, Relaxed);
+            deferred_tasks.drain(..).collect()
         }
 
-        fn woken(&self) -> MutexGuard<'_, Vec<Waker>> {
-            lock(&self.0.woken)
+        fn deferred_tasks(&self) -> MutexGuard<'_, Vec<Waker>> {
+            lock(&self.0.deferred_tasks)
         }
 
         /// Returns true if the simulated process is suspended. In that case, also stores the task's waker, so
         /// that the task can be woken when the process resumes.
-        fn defer_if_stopped(&self, task: &Waker) -> bool {
-            if !self.0.stopped.load(Relaxed) {
+        fn defer_if_stopped(&self, waker: &Waker) -> bool {
+            if !self.0.is_stopped.load(Relaxed) {
                 return false;
             }
+
             // Check again under the lock, because another thread may have resumed the process.
-            let mut woken = self.woken();
-            let stopped = self.0.stopped.load(Relaxed);
-            if stopped {
-                woken.push(task.clone());
+            let mut deferred_tasks = self.deferred_tasks();
+            let is_stopped = self.0.is_stopped.load(Relaxed);
+            if is_stopped {
+                deferred_tasks.push(waker.clone());
             }
-            stopped
+            is_stopped
         }
     }
 

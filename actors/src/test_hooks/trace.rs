@@ -11,9 +11,10 @@ use memberlist_protocol::internal::lock;
 use siphasher::sip::SipHasher13;
 use tokio::time::Instant;
 
-/// The keys of the hash function for traces. They are fixed, so that hashes can be compared across processes
-/// and machines.
-const KEYS: (u64, u64) = (0x6d65_6d62_6572_6c69, 0x7374_2074_7261_6365);
+// The keys of the hash function for traces. They are fixed, so that hashes can be compared across processes
+// and machines.
+const HASH_KEY_0: u64 = 0x6d65_6d62_6572_6c69;
+const HASH_KEY_1: u64 = 0x7374_2074_7261_6365;
 
 /// The number of payload bytes shown in a trace line.
 const PREVIEW_BYTES: usize = 16;
@@ -21,14 +22,16 @@ const PREVIEW_BYTES: usize = 16;
 /// A trace of recorded events. It keeps a rolling hash of all events, and counts the events of each kind. It
 /// can also keep the most recent records as text. Clones write to the same trace.
 #[derive(Clone)]
-pub struct Trace(Arc<Mutex<Record>>);
+pub struct Trace(Arc<Mutex<TraceState>>);
 
-struct Record {
+struct TraceState {
     hasher: SipHasher13,
+    /// The time of the first record.
     start: Option<Instant>,
     counts: BTreeMap<&'static str, u64>,
+    /// The most recent records as text, oldest first.
     lines: VecDeque<String>,
-    kept: usize,
+    max_lines: usize,
 }
 
 impl Trace {
@@ -41,25 +44,26 @@ impl Trace {
     /// Creates an empty trace that keeps the last `lines` records as text.
     #[must_use]
     pub fn keeping(lines: usize) -> Self {
-        Self(Arc::new(Mutex::new(Record {
-            hasher: SipHasher13::new_with_keys(KEYS.0, KEYS.1),
+        let state = TraceState {
+            hasher: SipHasher13::new_with_keys(HASH_KEY_0, HASH_KEY_1),
             start: None,
             counts: BTreeMap::new(),
             lines: VecDeque::new(),
-            kept: lines,
-        })))
+            max_lines: lines,
+        };
+        Self(Arc::new(Mutex::new(state)))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Record> {
+    fn lock(&self) -> MutexGuard<'_, TraceState> {
         lock(&self.0)
     }
 
-    /// Adds a record to the trace. `kind` is the kind of event, `who` identifies what the event is about, and
+    /// Adds a record to the trace. `kind` is the kind of event, `subject` identifies what the event is about, and
     /// `bytes` is the event's payload. The record's timestamp is the number of microseconds on tokio's clock
     /// since the first record.
-    pub fn record(&self, kind: &'static str, who: impl Display, bytes: &[u8]) {
-        let who = who.to_string();
-        self.lock().add(kind, &who, bytes);
+    pub fn record(&self, kind: &'static str, subject: impl Display, bytes: &[u8]) {
+        let subject = subject.to_string();
+        self.lock().add(kind, &subject, bytes);
     }
 
     /// Returns the hash of all records so far.
@@ -77,7 +81,7 @@ impl Trace {
     /// Returns the most recent records as text, oldest first. The result is empty unless the trace was
     /// created with [`Trace::keeping`].
     ///
-    /// Each line has the form `microseconds kind who length`, followed by the first 16 payload bytes in
+    /// Each line has the form `microseconds kind subject length`, followed by the first 16 payload bytes in
     /// hexadecimal.
     #[must_use]
     pub fn lines(&self) -> Vec<String> {
@@ -93,39 +97,47 @@ impl Default for Trace {
 
 impl fmt::Debug for Trace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let record = self.lock();
+        let state = self.lock();
         f.debug_struct("Trace")
-            .field("hash", &format_args!("{:016x}", record.hasher.finish()))
-            .field("counts", &record.counts)
+            .field("hash", &format_args!("{:016x}", state.hasher.finish()))
+            .field("counts", &state.counts)
             .finish_non_exhaustive()
     }
 }
 
-impl Record {
-    fn add(&mut self, kind: &'static str, who: &str, bytes: &[u8]) {
+impl TraceState {
+    fn add(&mut self, kind: &'static str, subject: &str, bytes: &[u8]) {
         let now = Instant::now();
-        let elapsed = now.saturating_duration_since(*self.start.get_or_insert(now));
+        let start = *self.start.get_or_insert(now);
+        let elapsed = now.saturating_duration_since(start);
         let micros = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
 
         self.hasher.write(&micros.to_le_bytes());
-        for part in [kind.as_bytes(), who.as_bytes(), bytes] {
+        for part in [kind.as_bytes(), subject.as_bytes(), bytes] {
             // Prefix each part with its length, so that the boundaries between parts affect the hash.
             self.hasher.write(&(part.len() as u64).to_le_bytes());
             self.hasher.write(part);
         }
         *self.counts.entry(kind).or_default() += 1;
 
-        if self.kept > 0 {
-            if self.lines.len() == self.kept {
+        if self.max_lines > 0 {
+            if self.lines.len() == self.max_lines {
                 self.lines.pop_front();
             }
-            let mut line = format!("{micros} {kind} {who} {}", bytes.len());
-            for (i, byte) in bytes.iter().take(PREVIEW_BYTES).enumerate() {
-                let _ = write!(line, "{}{byte:02x}", if i == 0 { " " } else { "" });
-            }
-            self.lines.push_back(line);
+            self.lines.push_back(format_line(micros, kind, subject, bytes));
         }
     }
+}
+
+fn format_line(micros: u64, kind: &str, subject: &str, bytes: &[u8]) -> String {
+    let mut line = format!("{micros} {kind} {subject} {}", bytes.len());
+    if !bytes.is_empty() {
+        line.push(' ');
+    }
+    for byte in bytes.iter().take(PREVIEW_BYTES) {
+        let _ = write!(line, "{byte:02x}");
+    }
+    line
 }
 
 #[cfg(test)]
@@ -171,7 +183,9 @@ mod tests {
         paused(async {
             let hash = |records: &[(&'static str, &str, &[u8])]| {
                 let trace = Trace::new();
-                records.iter().for_each(|&(kind, who, bytes)| trace.record(kind, who, bytes));
+                for &(kind, subject, bytes) in records {
+                    trace.record(kind, subject, bytes);
+                }
                 trace.hash()
             };
             let plain = hash(&[("event", "a", b"x"), ("event", "b", b"y")]);
@@ -190,9 +204,9 @@ mod tests {
 
     #[test]
     fn trace_hash_changes_when_bytes_move_to_the_next_part() {
-        let hash = |who: &str, bytes: &[u8]| {
+        let hash = |subject: &str, bytes: &[u8]| {
             let trace = Trace::new();
-            trace.record("event", who, bytes);
+            trace.record("event", subject, bytes);
             trace.hash()
         };
         assert_ne!(hash("ab", b"c"), hash("a", b"bc"));
@@ -234,9 +248,13 @@ mod tests {
                 trace.lines(),
                 ["0 event b 20 ffffffffffffffffffffffffffffffff", "3000 close 7 0"].map(String::from)
             );
-            let silent = Trace::new();
-            silent.record("event", "a", b"");
-            assert!(silent.lines().is_empty());
         });
+    }
+
+    #[test]
+    fn trace_keeps_no_lines_by_default() {
+        let trace = Trace::new();
+        trace.record("event", "a", b"");
+        assert!(trace.lines().is_empty());
     }
 }
