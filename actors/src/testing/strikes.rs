@@ -12,20 +12,20 @@ impl Strikes {
     /// The message kinds cover inbox messages and timer ticks. They also cover the input that the `Transport`
     /// actor receives from sockets and from the application.
     pub fn pairs() -> Vec<Pair> {
-        let actors: [(&str, &[&str], &[&str]); 7] = [
-            (STATE, ToState::KINDS, &["tick"]),
-            (QUEUE, ToQueue::KINDS, &["tick"]),
-            (DETECTOR, ToDetector::KINDS, &["tick"]),
-            (TRANSPORT, ToTransport::KINDS, &["datagram", "stream", "outbox"]),
-            (DELEGATES, ToDelegates::KINDS, &[]),
-            (REPLICATOR, ToReplicator::KINDS, &["tick"]),
-            (LINK, ToLink::KINDS, &[]),
-        ];
-
         let mut pairs = Vec::new();
-        for (actor, messages, other_input) in actors {
-            pairs.extend(messages.iter().chain(other_input).map(|kind| (actor, *kind)));
-        }
+        let mut add_actor = |actor: &'static str, messages: &[&'static str], other_input: &[&'static str]| {
+            for &kind in messages.iter().chain(other_input) {
+                pairs.push((actor, kind));
+            }
+        };
+
+        add_actor(STATE, ToState::KINDS, &["tick"]);
+        add_actor(QUEUE, ToQueue::KINDS, &["tick"]);
+        add_actor(DETECTOR, ToDetector::KINDS, &["tick"]);
+        add_actor(TRANSPORT, ToTransport::KINDS, &["datagram", "stream", "outbox"]);
+        add_actor(DELEGATES, ToDelegates::KINDS, &[]);
+        add_actor(REPLICATOR, ToReplicator::KINDS, &["tick"]);
+        add_actor(LINK, ToLink::KINDS, &[]);
         pairs
     }
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use rand::RngExt;
+use rand::rngs::Xoshiro256PlusPlus;
 use tokio::time::sleep;
 
 use super::TestCluster;
@@ -74,6 +75,12 @@ pub enum StartupFault {
     Lookup,
 }
 
+/// One step of a deploy: a replica to stop, and the application that its successor runs.
+pub(super) struct Replacement {
+    pub(super) old: Replica,
+    pub(super) application: Application,
+}
+
 impl TestCluster {
     /// Replaces the replicas one at a time with replicas that run `app`, using [`Deploy::default`]. Returns
     /// the `LeaveReport` of each replica that was stopped.
@@ -102,46 +109,68 @@ impl TestCluster {
 
     async fn deploy_erased(&self, deploy: &Deploy, app: Application) -> Vec<LeaveReport> {
         assert!(deploy.batch_size > 0, "the batch size of a deploy must be at least 1");
-        let (mut old, mut reports) = (self.replicas(), Vec::new());
+        let mut old_replicas = self.replicas();
         if deploy.rollback_halfway {
-            old.truncate(old.len().div_ceil(2));
+            old_replicas.truncate(old_replicas.len().div_ceil(2));
         }
-        self.0.dns.set_returns_one(deploy.single_seed);
-        let forward: Vec<_> = old.iter().map(|replica| (replica.clone(), app.clone())).collect();
-        let new = self.replace(deploy, &forward, &mut reports).await;
+        self.0.dns.set_returns_only_oldest(deploy.single_seed);
+
+        let mut reports = Vec::new();
+        let rollout: Vec<_> = old_replicas
+            .iter()
+            .map(|old| Replacement { old: old.clone(), application: app.clone() })
+            .collect();
+        let new_replicas = self.replace(deploy, &rollout, &mut reports).await;
+
         if deploy.rollback_halfway {
-            let back: Vec<_> = new.into_iter().zip(old.iter().map(Replica::application)).collect();
-            self.replace(deploy, &back, &mut reports).await;
+            // Each new replica is replaced in turn, with the application of its predecessor.
+            let rollback: Vec<_> = new_replicas
+                .into_iter()
+                .zip(&old_replicas)
+                .map(|(new, predecessor)| Replacement { old: new, application: predecessor.application() })
+                .collect();
+            self.replace(deploy, &rollback, &mut reports).await;
         }
-        self.0.dns.set_returns_one(false);
+
+        self.0.dns.set_returns_only_oldest(false);
         reports
     }
 
-    /// Replaces replicas according to `plan`, and returns the new replicas. Each entry of `plan` holds an old
-    /// replica, and the application to run on its replacement.
+    /// Carries out the replacements batch by batch, and returns the new replicas. Appends the report of each stopped
+    /// replica to `reports`.
     pub(super) async fn replace(
         &self,
         deploy: &Deploy,
-        plan: &[(Replica, Application)],
+        replacements: &[Replacement],
         reports: &mut Vec<LeaveReport>,
     ) -> Vec<Replica> {
-        let mut new = Vec::new();
-        for batch in plan.chunks(deploy.batch_size) {
-            let stop = || join_all(batch.iter().map(|(old, _)| old.terminate(deploy.grace_period)));
-            if deploy.order != DeployOrder::StartFirst {
-                reports.extend(stop().await);
+        let starts_first = deploy.order == DeployOrder::StartFirst;
+        let mut new_replicas = Vec::new();
+        for batch in replacements.chunks(deploy.batch_size) {
+            if !starts_first {
+                reports.extend(terminate_old_replicas(batch, deploy.grace_period).await);
             }
-            let successors = batch.iter().map(|(old, app)| match deploy.order {
-                DeployOrder::InPlace => (old.identity(), app.clone()),
-                _ => (self.0.dns.new_identity("replica"), app.clone()),
-            });
-            new.extend(self.start_replicas(successors.collect(), deploy.startup_fault).await);
+
+            new_replicas.extend(self.start_successors(deploy, batch).await);
             sleep(deploy.ready_delay).await;
-            if deploy.order == DeployOrder::StartFirst {
-                reports.extend(stop().await);
+
+            if starts_first {
+                reports.extend(terminate_old_replicas(batch, deploy.grace_period).await);
             }
         }
-        new
+        new_replicas
+    }
+
+    async fn start_successors(&self, deploy: &Deploy, batch: &[Replacement]) -> Vec<Replica> {
+        let mut successors = Vec::new();
+        for Replacement { old, application } in batch {
+            let identity = match deploy.order {
+                DeployOrder::InPlace => old.identity(),
+                DeployOrder::StartFirst | DeployOrder::StopFirst => self.0.dns.new_identity("replica"),
+            };
+            successors.push((identity, application.clone()));
+        }
+        self.start_replicas(successors, deploy.startup_fault).await
     }
 
     /// Generates random deploy options from the random seed of this test run.
@@ -151,21 +180,47 @@ impl TestCluster {
     /// keep at least one replica running at all times, unless the cluster has only one replica.
     pub fn random_deploy(&self) -> Deploy {
         use DeployOrder::{InPlace, StartFirst, StopFirst};
-        let replicas = self.replicas().len();
-        let mut rng = self.0.rng.borrow_mut();
-        let mut pick = |choices: usize| rng.random_range(0..choices);
-        let order = [StartFirst, StartFirst, StopFirst, InPlace][pick(4)];
-        let largest_batch = if order == StartFirst { replicas } else { replicas.saturating_sub(1) }.max(1);
+
+        let replica_count = self.replicas().len();
+        let rng = &mut *self.0.rng.borrow_mut();
+
+        let order = choose(rng, &[StartFirst, StartFirst, StopFirst, InPlace]);
         // Favour short delays, because they expose the most bugs.
-        let longest_delay = [0, 0, 100, 100, 1000, 1000, 5000, 60_000][pick(8)];
+        let max_delay_ms: usize = choose(rng, &[0, 0, 100, 100, 1000, 1000, 5000, 60_000]);
+
+        // If old replicas stop first, one of them must be spared in order to keep the cluster running.
+        let replaceable_count =
+            if order == StartFirst { replica_count } else { replica_count.saturating_sub(1) };
+        let max_batch_size = replaceable_count.max(1);
+        let any_batch_size = 1 + rng.random_range(0..max_batch_size);
+        let batch_size = choose(rng, &[1, 1, any_batch_size, max_batch_size]);
+
+        let delay_ms = rng.random_range(0..max_delay_ms + 1);
+        let grace_period_secs = choose(rng, &[1, 2, 5, 5, 10, 30]);
         Deploy {
             order,
-            batch_size: [1, 1, 1 + pick(largest_batch), largest_batch][pick(4)],
-            ready_delay: Duration::from_millis(pick(longest_delay + 1) as u64),
-            grace_period: Duration::from_secs([1, 2, 5, 5, 10, 30][pick(6)]),
-            single_seed: pick(3) == 0,
-            startup_fault: [None, None, Some(StartupFault::Dial), Some(StartupFault::Lookup)][pick(4)],
-            rollback_halfway: pick(5) == 0,
+            batch_size,
+            ready_delay: Duration::from_millis(delay_ms as u64),
+            grace_period: Duration::from_secs(grace_period_secs),
+            single_seed: one_in(rng, 3),
+            startup_fault: choose(rng, &[None, None, Some(StartupFault::Dial), Some(StartupFault::Lookup)]),
+            rollback_halfway: one_in(rng, 5),
         }
     }
+}
+
+/// Terminates the old replicas of a batch concurrently.
+async fn terminate_old_replicas(batch: &[Replacement], grace_period: Duration) -> Vec<LeaveReport> {
+    let terminations = batch.iter().map(|replacement| replacement.old.terminate(grace_period));
+    join_all(terminations).await
+}
+
+/// Returns a random element. An element that is listed twice is twice as likely.
+fn choose<T: Copy>(rng: &mut Xoshiro256PlusPlus, choices: &[T]) -> T {
+    choices[rng.random_range(0..choices.len())]
+}
+
+/// Returns true in one of `cases` cases, on average.
+fn one_in(rng: &mut Xoshiro256PlusPlus, cases: usize) -> bool {
+    rng.random_range(0..cases) == 0
 }

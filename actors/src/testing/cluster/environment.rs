@@ -16,9 +16,13 @@ use crate::{DEFAULT_PORT, Resolver, Resolving};
 /// The host name that every test node uses as its seed. Only the simulated [`Dns`] can resolve it.
 pub(super) const SERVICE_NAME: &str = "replicas.test";
 
+/// The address of a node is this address plus the node's number.
+const BASE_IP: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 0);
+
 /// The name and the address of a node.
 #[derive(Clone, Debug)]
 pub(super) struct Identity {
+    /// Counts the identities of a test, starting at 1.
     pub(super) number: u32,
     pub(super) name: String,
     pub(super) addr: SocketAddr,
@@ -31,18 +35,19 @@ pub(super) struct Dns(Arc<Mutex<Records>>);
 
 #[derive(Default)]
 struct Records {
-    identities: u32,
+    identity_count: u32,
     /// The published addresses, oldest first.
     addrs: Vec<SocketAddr>,
-    returns_one: bool,
+    returns_only_oldest: bool,
 }
 
 impl Dns {
     pub(super) fn new_identity(&self, prefix: &str) -> Identity {
         let mut records = lock(&self.0);
-        records.identities += 1;
-        let number = records.identities;
-        let ip = Ipv4Addr::from_bits(Ipv4Addr::new(10, 0, 0, 0).to_bits() + number);
+        records.identity_count += 1;
+        let number = records.identity_count;
+
+        let ip = Ipv4Addr::from_bits(BASE_IP.to_bits() + number);
         Identity { number, name: format!("{prefix}-{number}"), addr: (ip, DEFAULT_PORT).into() }
     }
 
@@ -55,26 +60,29 @@ impl Dns {
     }
 
     /// Sets whether a DNS lookup returns only the address of the oldest replica, instead of all addresses.
-    pub(super) fn set_returns_one(&self, returns_one: bool) {
-        lock(&self.0).returns_one = returns_one;
+    pub(super) fn set_returns_only_oldest(&self, returns_only_oldest: bool) {
+        lock(&self.0).returns_only_oldest = returns_only_oldest;
     }
 
-    pub(super) fn resolver(&self, fails_once: bool) -> impl Resolver + use<> {
-        NodeResolver { dns: self.clone(), fails_next: AtomicBool::new(fails_once) }
+    pub(super) fn resolver(&self, fails_first_lookup: bool) -> impl Resolver + use<> {
+        NodeResolver { dns: self.clone(), fails_next_lookup: AtomicBool::new(fails_first_lookup) }
     }
 }
 
+/// One node's client of the simulated [`Dns`].
 struct NodeResolver {
     dns: Dns,
-    fails_next: AtomicBool,
+    fails_next_lookup: AtomicBool,
 }
 
 impl Resolver for NodeResolver {
     fn resolve(&self, name: &str, _port: u16) -> Resolving {
         let records = lock(&self.dns.0);
-        let count = if records.returns_one { 1 } else { usize::MAX };
-        let addrs: Vec<_> = records.addrs.iter().copied().take(count).collect();
-        let result = if self.fails_next.swap(false, Relaxed) || name != SERVICE_NAME || addrs.is_empty() {
+        let max_addrs = if records.returns_only_oldest { 1 } else { usize::MAX };
+        let addrs: Vec<_> = records.addrs.iter().copied().take(max_addrs).collect();
+
+        let must_fail = self.fails_next_lookup.swap(false, Relaxed);
+        let result = if must_fail || name != SERVICE_NAME || addrs.is_empty() {
             Err(io::Error::new(io::ErrorKind::NotFound, "no such name"))
         } else {
             Ok(addrs)
@@ -87,9 +95,16 @@ impl Resolver for NodeResolver {
 #[derive(Clone)]
 pub(super) struct WallClock {
     network: MemoryNetwork,
-    /// The most recent setting of this clock, or `None` if the test has never set it. The first element is
-    /// the time that the test set. The second is the network's own wall-clock time at that moment.
-    setting: Arc<Mutex<Option<(SystemTime, SystemTime)>>>,
+    /// The most recent setting of this clock, or `None` if the test has never set it.
+    setting: Arc<Mutex<Option<ClockSetting>>>,
+}
+
+#[derive(Clone, Copy)]
+struct ClockSetting {
+    /// The time that the test set.
+    node_time: SystemTime,
+    /// The network's own wall-clock time at that moment.
+    true_time: SystemTime,
 }
 
 impl WallClock {
@@ -102,7 +117,8 @@ impl WallClock {
     }
 
     pub(super) fn set(&self, time: SystemTime) {
-        *lock(&self.setting) = Some((time, self.network.time_of_day()));
+        let setting = ClockSetting { node_time: time, true_time: self.network.time_of_day() };
+        *lock(&self.setting) = Some(setting);
     }
 }
 
@@ -112,9 +128,10 @@ impl Network for WallClock {
     }
 
     fn time_of_day(&self) -> SystemTime {
-        let correct = self.network.time_of_day();
-        lock(&self.setting)
-            .map_or(correct, |(time, set_at)| time + correct.duration_since(set_at).unwrap_or_default())
+        let true_time = self.network.time_of_day();
+        let Some(setting) = *lock(&self.setting) else { return true_time };
+        let elapsed = true_time.duration_since(setting.true_time).unwrap_or_default();
+        setting.node_time + elapsed
     }
 
     fn note_start(&self, name: &str, rng_seed: u64) -> u64 {

@@ -7,6 +7,7 @@ use memberlist_protocol::internal::Backoff;
 use memberlist_protocol::keyring::Key;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
+use super::deploy::Replacement;
 use super::environment::WallClock;
 use super::replica::{self, Application, Replica};
 use super::{Deploy, DeployOrder, TestCluster};
@@ -15,8 +16,11 @@ use crate::network::memory::Link;
 use crate::runtime::after;
 use crate::{Cluster, ClusterBuilder, LeaveReport};
 
-/// The initial and maximum delay before the platform restarts a process that has exited.
-const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
+/// The delay before the platform restarts a process that has exited for the first time.
+const INITIAL_RESTART_DELAY: Duration = Duration::from_secs(1);
+
+/// The limit up to which the delay doubles with each restart.
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(300);
 
 /// Options for [`TestCluster::failed_deploy`]. Start from `FailedDeploy::default()` and set the fields that
 /// you need.
@@ -75,8 +79,9 @@ impl ReleaseFault {
             Self::ClockAhead(offset) => clock.set(clock.time_of_day() + offset),
             Self::ClockBehind(offset) => clock.set(clock.time_of_day() - offset),
             Self::WrongKey => {
-                let key = Key::from_bytes(b"a key that no other replica has.");
-                return builder.key(key.unwrap_or_else(|error| panic!("the wrong key is invalid: {error}")));
+                let key = Key::from_bytes(b"a key that no other replica has.")
+                    .unwrap_or_else(|error| panic!("the wrong key is invalid: {error}"));
+                return builder.key(key);
             }
             Self::CrashesAfter(_) | Self::BlocksAfter(_) | Self::Slow(_) => {}
         }
@@ -103,40 +108,60 @@ impl TestCluster {
     }
 
     async fn failed_deploy_erased(&self, deploy: &FailedDeploy, app: Application) -> Vec<LeaveReport> {
-        let mut reports = Vec::new();
-        let evicted = self.replicas().into_iter().next().filter(|_| deploy.evicts_old_replica);
+        let replica_to_evict =
+            if deploy.evicts_old_replica { self.replicas().into_iter().next() } else { None };
         let eviction = async {
-            let Some(old) = evicted else { return };
-            sleep(deploy.duration / 2).await;
-            let (order, grace_period) = (DeployOrder::StopFirst, deploy.grace_period);
-            let replacement = Deploy { order, grace_period, ..Deploy::default() };
-            self.replace(&replacement, &[(old.clone(), old.application())], &mut reports).await;
+            match replica_to_evict {
+                Some(replica) => self.evict_halfway(deploy, replica).await,
+                None => Vec::new(),
+            }
         };
-        let (rollback, ()) = tokio::join!(biased; self.run_bad_release(deploy, app), eviction);
-        reports.extend(rollback);
+        let bad_release = self.run_bad_release(deploy, app);
+        let (rollback_report, mut reports) = tokio::join!(biased; bad_release, eviction);
+
+        if let Some(report) = rollback_report {
+            reports.push(report);
+        }
+        reports
+    }
+
+    /// Waits for half of the deploy's duration, and then replaces `old` with a replica of the same application.
+    async fn evict_halfway(&self, deploy: &FailedDeploy, old: Replica) -> Vec<LeaveReport> {
+        sleep(deploy.duration / 2).await;
+
+        let options =
+            Deploy { order: DeployOrder::StopFirst, grace_period: deploy.grace_period, ..Deploy::default() };
+        let replacement = Replacement { application: old.application(), old };
+        let mut reports = Vec::new();
+        self.replace(&options, &[replacement], &mut reports).await;
         reports
     }
 
     /// Keeps one replica of the release running until the rollback. Returns `None` if the rollback finds the
     /// process between two restarts.
     async fn run_bad_release(&self, deploy: &FailedDeploy, app: Application) -> Option<LeaveReport> {
-        let rollback = Instant::from_std(after(deploy.duration));
+        let rollback_at = Instant::from_std(after(deploy.duration));
         let mut identity = self.0.dns.new_identity("replica");
-        let mut backoff = Backoff::new(RESTART_BACKOFF.0, RESTART_BACKOFF.1);
+        let mut backoff = Backoff::new(INITIAL_RESTART_DELAY, MAX_RESTART_DELAY);
         loop {
             if let Some(ReleaseFault::Slow(round_trip)) = deploy.fault {
-                let link = Link { latency: round_trip / 2..round_trip / 2, ..Link::default() };
-                self.0.network.set_outward(identity.addr, Some(link.clone()));
-                self.0.network.set_inward(identity.addr, Some(link));
+                let one_way = round_trip / 2;
+                self.set_host_link(
+                    identity.addr,
+                    Some(Link { latency: one_way..one_way, ..Link::default() }),
+                );
             }
             let replica = self.launch(identity.clone(), app.clone(), None, deploy.fault).await;
-            if timeout_at(rollback, run_until_exit(&replica, deploy.fault)).await.is_err() {
+
+            let has_exited = timeout_at(rollback_at, run_until_exit(&replica, deploy.fault)).await.is_ok();
+            if !has_exited {
                 return Some(replica.terminate(deploy.grace_period).await);
             }
             replica.kill().await;
-            let restart = Instant::now() + backoff.next_delay();
-            sleep_until(restart.min(rollback)).await;
-            if rollback <= restart {
+
+            let restart_at = Instant::now() + backoff.next_delay();
+            sleep_until(restart_at.min(rollback_at)).await;
+            if rollback_at <= restart_at {
                 return None;
             }
             if !deploy.keeps_name {
@@ -146,14 +171,17 @@ impl TestCluster {
     }
 }
 
+/// Runs a replica's startup and its `fault`. Returns only if the process exits by itself.
 async fn run_until_exit(replica: &Replica, fault: Option<ReleaseFault>) {
-    if !replica.run_startup().await {
+    let has_started = replica.run_startup().await;
+    if !has_started {
         return;
     }
+
     match fault {
-        Some(ReleaseFault::CrashesAfter(time)) => sleep(time).await,
-        Some(ReleaseFault::BlocksAfter(time)) => {
-            sleep(time).await;
+        Some(ReleaseFault::CrashesAfter(uptime)) => sleep(uptime).await,
+        Some(ReleaseFault::BlocksAfter(uptime)) => {
+            sleep(uptime).await;
             replica.block(Duration::MAX).await;
         }
         _ => pending().await,

@@ -2,6 +2,8 @@
 
 use std::cell::RefCell;
 use std::fmt;
+use std::net::SocketAddr;
+use std::ops::{Range, RangeInclusive};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::rc::Rc;
 use std::time::{Duration, SystemTime};
@@ -20,7 +22,6 @@ use crate::runtime::tasks::join_all;
 use crate::{Cluster, ClusterBuilder, LeaveReport};
 
 mod deploy;
-mod drain;
 mod environment;
 mod failed_deploy;
 mod replica;
@@ -37,6 +38,12 @@ const SEED_VARIABLE: &str = "MEMBERLIST_TEST_SEED";
 /// How long a new replica's connections are refused under `StartupFault::Dial`. This simulates a network
 /// policy that takes effect late.
 const DIAL_FAULT_DURATION: Duration = Duration::from_secs(5);
+
+/// The one-way latency between the nodes of a test cluster.
+const LATENCY: Range<Duration> = Duration::from_micros(200)..Duration::from_millis(2);
+
+/// Each test seed has its own block of this many random seeds for its nodes.
+const NODE_SEEDS_PER_TEST: u64 = 1 << 24;
 
 /// Runs replicas of an application on an in-memory network, in virtual time. Requires the feature `testing`.
 ///
@@ -86,6 +93,7 @@ struct TestClusterState {
     configure: RefCell<Configure>,
     /// Every replica that was started, oldest first.
     replicas: RefCell<Vec<Replica>>,
+    /// The nodes that are members of the cluster but run no application.
     bystanders: RefCell<Vec<Cluster>>,
 }
 
@@ -104,22 +112,15 @@ impl TestCluster {
     /// Panics if called inside another async runtime.
     pub fn run<T>(seed: u64, test: impl AsyncFnOnce(Self) -> T) -> T {
         let mut result = None;
-        let slot = &mut result;
-        Self::run_boxed(
-            seed,
-            Box::new(move |cluster| Box::pin(async move { *slot = Some(test(cluster).await) })),
-        );
+        let result_slot = &mut result;
+        let run_test = async move |cluster| *result_slot = Some(test(cluster).await);
+        Self::run_boxed(seed, Box::new(|cluster| Box::pin(run_test(cluster))));
         result.unwrap_or_else(|| unreachable!("the test has finished"))
     }
 
     /// The non-generic part of [`run`](Self::run), so that each test does not compile the runtime again.
     fn run_boxed<'a>(seed: u64, test: Box<dyn FnOnce(Self) -> LocalBoxFuture<'a, ()> + 'a>) {
-        let runtime = || {
-            let built =
-                tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
-            built.unwrap_or_else(|error| panic!("cannot create a runtime: {error}"))
-        };
-        System::with_tokio_rt(runtime).block_on(async {
+        System::with_tokio_rt(paused_runtime).block_on(async {
             let cluster = Self::new(seed);
             test(cluster.clone()).await;
             cluster.shut_down().await;
@@ -131,21 +132,19 @@ impl TestCluster {
     #[doc(hidden)]
     #[allow(clippy::print_stderr, reason = "the test runner shows this beside the failure")]
     pub fn run_seeds<T>(count: u64, test: impl AsyncFn(Self) -> T, is_failure: impl Fn(&T) -> bool) -> T {
-        let (mut seed, last) = match std::env::var(SEED_VARIABLE).ok().filter(|text| !text.trim().is_empty())
-        {
-            None => (0, count.saturating_sub(1)),
-            Some(text) => match text.trim().parse() {
-                Ok(seed) => (seed, seed),
-                Err(_) => panic!("{SEED_VARIABLE} must be a number, but is {text:?}"),
-            },
-        };
+        let seeds = seeds_to_run(count);
+        let mut seed = *seeds.start();
         loop {
             let outcome = catch_unwind(AssertUnwindSafe(|| Self::run(seed, &test)));
-            let has_failed = outcome.as_ref().map_or(true, &is_failure);
+            let has_failed = match &outcome {
+                Ok(result) => is_failure(result),
+                Err(_panic) => true,
+            };
+
             if has_failed {
                 eprintln!("To repeat the run that failed, set {SEED_VARIABLE}={seed}");
             }
-            if has_failed || seed == last {
+            if has_failed || seed == *seeds.end() {
                 return outcome.unwrap_or_else(|panic| resume_unwind(panic));
             }
             seed += 1;
@@ -154,10 +153,7 @@ impl TestCluster {
 
     fn new(seed: u64) -> Self {
         let network = MemoryNetwork::new(seed);
-        network.set_default(Link {
-            latency: Duration::from_micros(200)..Duration::from_millis(2),
-            ..Link::default()
-        });
+        network.set_default(Link { latency: LATENCY, ..Link::default() });
         Self(Rc::new(TestClusterState {
             seed,
             network,
@@ -196,11 +192,12 @@ impl TestCluster {
     /// Panics if a node cannot start, if `app` panics, or if a replica is not ready after ten minutes.
     pub async fn start<T: 'static>(&self, count: usize, app: impl AsyncFn(Cluster) -> T + 'static) {
         let app = replica::erase(app);
-        self.start_replicas(
-            (0..count).map(|_| (self.0.dns.new_identity("replica"), app.clone())).collect(),
-            None,
-        )
-        .await;
+        let mut new_replicas = Vec::new();
+        for _ in 0..count {
+            let identity = self.0.dns.new_identity("replica");
+            new_replicas.push((identity, app.clone()));
+        }
+        self.start_replicas(new_replicas, None).await;
     }
 
     /// Starts `count` nodes that join the cluster but run no application. These nodes are not replicas, so
@@ -211,34 +208,39 @@ impl TestCluster {
     pub async fn start_bystanders(&self, count: usize) {
         for _ in 0..count {
             let identity = self.0.dns.new_identity("bystander");
-            if self.0.bystanders.borrow().is_empty() {
+            let is_first_bystander = self.0.bystanders.borrow().is_empty();
+            if is_first_bystander {
                 self.0.dns.publish(identity.addr);
             }
-            let (node, _) = self.start_node(&identity, None, None).await;
+
+            let (node, _clock) = self.start_node(&identity, None, None).await;
             self.0.bystanders.borrow_mut().push(node.clone());
             replica::wait_until_ready(&node).await;
         }
     }
 
+    /// Starts the nodes one after the other, and then runs the applications concurrently until all are ready.
     async fn start_replicas(
         &self,
-        new: Vec<(Identity, Application)>,
-        fault: Option<StartupFault>,
+        new_replicas: Vec<(Identity, Application)>,
+        startup_fault: Option<StartupFault>,
     ) -> Vec<Replica> {
         let mut replicas = Vec::new();
-        for (identity, application) in new {
-            replicas.push(self.launch(identity, application, fault, None).await);
+        for (identity, application) in new_replicas {
+            let replica = self.launch(identity, application, startup_fault, None).await;
+            replicas.push(replica);
         }
+
         let end_dial_fault = async {
-            if fault == Some(StartupFault::Dial) {
+            if startup_fault == Some(StartupFault::Dial) {
                 sleep(DIAL_FAULT_DURATION).await;
                 for replica in &replicas {
-                    self.0.network.set_outward(replica.addr(), None);
-                    self.0.network.set_inward(replica.addr(), None);
+                    self.set_host_link(replica.addr(), None);
                 }
             }
         };
-        tokio::join!(end_dial_fault, join_all(replicas.iter().map(Replica::wait_until_ready)));
+        let startups = join_all(replicas.iter().map(Replica::run_until_ready));
+        tokio::join!(end_dial_fault, startups);
         replicas
     }
 
@@ -247,11 +249,11 @@ impl TestCluster {
         &self,
         identity: Identity,
         application: Application,
-        fault: Option<StartupFault>,
+        startup_fault: Option<StartupFault>,
         release_fault: Option<ReleaseFault>,
     ) -> Replica {
         self.0.dns.publish(identity.addr);
-        let (node, clock) = self.start_node(&identity, fault, release_fault).await;
+        let (node, clock) = self.start_node(&identity, startup_fault, release_fault).await;
         let replica = Replica::start(identity, node, clock, self.0.dns.clone(), application);
         self.0.replicas.borrow_mut().push(replica.clone());
         replica
@@ -260,33 +262,52 @@ impl TestCluster {
     async fn start_node(
         &self,
         identity: &Identity,
-        fault: Option<StartupFault>,
+        startup_fault: Option<StartupFault>,
         release_fault: Option<ReleaseFault>,
     ) -> (Cluster, WallClock) {
-        let TestClusterState { seed, network, dns, configure, .. } = &*self.0;
-        if fault == Some(StartupFault::Dial) {
-            let blocked = Link { refuse: true, ..Link::default() };
-            network.set_outward(identity.addr, Some(blocked.clone()));
-            network.set_inward(identity.addr, Some(blocked));
+        if startup_fault == Some(StartupFault::Dial) {
+            self.set_host_link(identity.addr, Some(Link { refuse: true, ..Link::default() }));
         }
-        let clock = WallClock::new(network);
+
+        let clock = WallClock::new(&self.0.network);
+        let mut builder = self.node_builder(identity, &clock, startup_fault);
+        if let Some(fault) = release_fault {
+            builder = fault.misconfigure(builder, &clock);
+        }
+
+        match builder.start().await {
+            Ok(node) => (node, clock),
+            Err(error) => panic!("{} cannot start: {error}", identity.name),
+        }
+    }
+
+    /// Returns the builder of a node, with the test's [`configure`](Self::configure) function applied.
+    fn node_builder(
+        &self,
+        identity: &Identity,
+        clock: &WallClock,
+        startup_fault: Option<StartupFault>,
+    ) -> ClusterBuilder {
+        let fails_first_lookup = startup_fault == Some(StartupFault::Lookup);
+        let rng_seed = self.0.seed.wrapping_mul(NODE_SEEDS_PER_TEST).wrapping_add(identity.number.into());
         let builder = Cluster::builder(&identity.name)
             .bind(identity.addr)
             .plaintext()
             .network(clock.clone())
             .in_test_cluster()
-            .resolver(dns.resolver(fault == Some(StartupFault::Lookup)))
+            .resolver(self.0.dns.resolver(fails_first_lookup))
             .seeds(environment::SERVICE_NAME)
             .arbiter(Arbiter::current())
-            .rng_seed(seed.wrapping_mul(1 << 24).wrapping_add(identity.number.into()));
-        let mut builder = (configure.borrow())(builder);
-        if let Some(fault) = release_fault {
-            builder = fault.misconfigure(builder, &clock);
-        }
-        match builder.start().await {
-            Ok(node) => (node, clock),
-            Err(error) => panic!("{} cannot start: {error}", identity.name),
-        }
+            .rng_seed(rng_seed);
+
+        let configure = self.0.configure.borrow();
+        configure(builder)
+    }
+
+    /// Sets the link conditions of all traffic from and to a host. `None` restores the default.
+    fn set_host_link(&self, addr: SocketAddr, link: Option<Link>) {
+        self.0.network.set_outward(addr, link.clone());
+        self.0.network.set_inward(addr, link);
     }
 
     /// Returns the running replicas, oldest first, including replicas that are starting or leaving.
@@ -349,12 +370,37 @@ impl TestCluster {
         self.replica(number).block(duration).await;
     }
 
+    /// Marks a replica as drained, like `memberlist drain`. Its keyed actors, singletons and jobs then move to other
+    /// replicas. The drain lasts until [`undrain`](Self::undrain), even if the application replaces its tags.
+    ///
+    /// # Panics
+    /// Panics if the node cannot change its tags.
+    pub async fn drain(&self, number: usize) {
+        let drain = Some(true);
+        if let Err(error) = self.node(number).node().change_tags(Vec::new(), drain).await {
+            panic!("cannot drain replica {number}: {error}");
+        }
+    }
+
+    /// Ends the drain of a replica, like `memberlist drain --off`.
+    ///
+    /// # Panics
+    /// Panics if the node cannot change its tags.
+    pub async fn undrain(&self, number: usize) {
+        let drain = Some(false);
+        if let Err(error) = self.node(number).node().change_tags(Vec::new(), drain).await {
+            panic!("cannot end the drain of replica {number}: {error}");
+        }
+    }
+
     /// Drops all traffic between two groups of replicas, until [`heal`](Self::heal).
     #[track_caller]
     pub fn partition(&self, one: &[usize], other: &[usize]) {
-        let addrs =
-            |group: &[usize]| group.iter().map(|number| self.replica(*number).addr()).collect::<Vec<_>>();
-        self.0.network.partition(&addrs(one), &addrs(other));
+        self.0.network.partition(&self.addrs(one), &self.addrs(other));
+    }
+
+    fn addrs(&self, numbers: &[usize]) -> Vec<SocketAddr> {
+        numbers.iter().map(|&number| self.replica(number).addr()).collect()
     }
 
     /// Heals all partitions.
@@ -402,4 +448,23 @@ impl TestCluster {
     pub fn seed(&self) -> u64 {
         self.0.seed
     }
+}
+
+/// Returns a runtime with a virtual clock, which advances whenever all tasks are idle.
+fn paused_runtime() -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .unwrap_or_else(|error| panic!("cannot create a runtime: {error}"))
+}
+
+/// Returns the seed in [`SEED_VARIABLE`] if that is set. Otherwise returns the first `count` seeds, but at least one.
+fn seeds_to_run(count: u64) -> RangeInclusive<u64> {
+    let text = std::env::var(SEED_VARIABLE).unwrap_or_default();
+    if text.trim().is_empty() {
+        return 0..=count.saturating_sub(1);
+    }
+    let Ok(seed) = text.trim().parse() else { panic!("{SEED_VARIABLE} must be a number, but is {text:?}") };
+    seed..=seed
 }

@@ -5,10 +5,10 @@ use std::cell::{Cell, OnceCell};
 use std::convert::Infallible;
 use std::fmt;
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 
+use futures_util::future::LocalBoxFuture;
 use tokio::time::{sleep, timeout};
 
 use super::environment::{Dns, Identity, WallClock};
@@ -22,13 +22,20 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(600);
 
 const READINESS_PROBE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The value that the application's startup function returned, and the name of that value's type.
-type Output = (Box<dyn Any>, &'static str);
+/// How long after its grace period a replica is killed, so that a shutdown that ends at the deadline can finish.
+const KILL_DELAY: Duration = Duration::from_millis(1);
+
+/// What the application's startup function has returned.
+pub(super) struct Output {
+    value: Box<dyn Any>,
+    type_name: &'static str,
+}
 
 /// A type-erased application: the async function that a replica runs on its node. The result is `None` if the
 /// startup has failed.
-pub(super) type Application = Rc<dyn Fn(Cluster) -> Pin<Box<dyn Future<Output = Option<Output>>>>>;
+pub(super) type Application = Rc<dyn Fn(Cluster) -> LocalBoxFuture<'static, Option<Output>>>;
 
+/// Erases the type of an application whose startup cannot fail.
 pub(super) fn erase<T: 'static>(app: impl AsyncFn(Cluster) -> T + 'static) -> Application {
     erase_fallible(async move |node| Ok::<_, Infallible>(app(node).await))
 }
@@ -39,7 +46,10 @@ pub(super) fn erase_fallible<T: 'static, E>(
     let app = Rc::new(app);
     Rc::new(move |node| {
         let app = app.clone();
-        Box::pin(async move { Some((Box::new(app(node).await.ok()?) as Box<dyn Any>, type_name::<T>())) })
+        Box::pin(async move {
+            let value = app(node).await.ok()?;
+            Some(Output { value: Box::new(value), type_name: type_name::<T>() })
+        })
     })
 }
 
@@ -57,7 +67,8 @@ struct ReplicaProcess {
     output: OnceCell<Output>,
     /// Whether the test has begun to terminate or kill this replica.
     is_ending: Cell<bool>,
-    has_ended: Cell<bool>,
+    /// Whether the test has begun to kill this replica. A termination also ends with a kill.
+    is_killed: Cell<bool>,
 }
 
 impl fmt::Debug for Replica {
@@ -74,31 +85,32 @@ impl Replica {
         dns: Dns,
         application: Application,
     ) -> Self {
+        // The application's graceful shutdown then waits for `terminate` instead of a real signal.
         node.node().simulated_signals.get_or_init(Default::default);
-        let (tasks, output, is_ending, has_ended) =
-            (TaskSet::start(), OnceCell::new(), Cell::new(false), Cell::new(false));
+
         Self(Rc::new(ReplicaProcess {
             identity,
             node,
             clock,
             dns,
             application,
-            tasks,
-            output,
-            is_ending,
-            has_ended,
+            tasks: TaskSet::start(),
+            output: OnceCell::new(),
+            is_ending: Cell::new(false),
+            is_killed: Cell::new(false),
         }))
     }
 
     /// Runs the application's startup. Returns `false` if the startup fails, panics or is killed.
     pub(super) async fn run_startup(&self) -> bool {
-        let ReplicaProcess { node, application, tasks, output, .. } = &*self.0;
-        tasks.run(application(node.clone())).await.flatten().is_some_and(|result| output.set(result).is_ok())
+        let startup = (self.0.application)(self.0.node.clone());
+        let Some(output) = self.0.tasks.run(startup).await.flatten() else { return false };
+        self.0.output.set(output).is_ok()
     }
 
     /// Runs the application's startup, and waits until the node is ready.
-    pub(super) async fn wait_until_ready(&self) {
-        let ReplicaProcess { identity: Identity { name, .. }, node, .. } = &*self.0;
+    pub(super) async fn run_until_ready(&self) {
+        let name = &self.0.identity.name;
         match timeout(STARTUP_TIMEOUT, self.run_startup()).await {
             Ok(true) => {}
             // The test has killed the replica during its startup.
@@ -108,7 +120,7 @@ impl Replica {
                 "the application of {name} has not returned after {STARTUP_TIMEOUT:?}: spawn endless loops as tasks"
             ),
         }
-        wait_until_ready(node).await;
+        wait_until_ready(&self.0.node).await;
     }
 
     /// Returns the node.
@@ -138,11 +150,11 @@ impl Replica {
     #[track_caller]
     pub fn app<T: Clone + 'static>(&self) -> T {
         let name = &self.0.identity.name;
-        let Some((output, actual)) = self.0.output.get() else {
+        let Some(Output { value, type_name: actual }) = self.0.output.get() else {
             panic!("the application of {name} is still starting")
         };
-        match output.downcast_ref::<T>() {
-            Some(output) => output.clone(),
+        match value.downcast_ref::<T>() {
+            Some(value) => value.clone(),
             None => panic!("the application of {name} returned {actual}, not {}", type_name::<T>()),
         }
     }
@@ -164,42 +176,60 @@ impl Replica {
         self.0.clock.set(time);
     }
 
+    /// Pauses the application's tasks for `duration`.
     pub(super) async fn block(&self, duration: Duration) {
         self.0.tasks.set_paused(true);
         sleep(duration).await;
-        self.0.tasks.set_paused(self.0.has_ended.get());
+        // The tasks stay paused if the replica has been killed in the meantime.
+        self.0.tasks.set_paused(self.0.is_killed.get());
     }
 
+    /// Stops the replica gracefully, and kills it afterwards or when the grace period has expired.
     pub(super) async fn terminate(&self, grace_period: Duration) -> LeaveReport {
         self.0.is_ending.set(true);
-        let stop = async {
-            match simulated::terminate(&self.0.node).await {
-                Some(report) => Some(report),
-                None => self.0.node.leave(grace_period).await.ok(),
-            }
-        };
+
         // A paused process cannot notice its own deadline, so the platform kills it.
-        let report = timeout(grace_period.saturating_add(Duration::from_millis(1)), stop).await;
+        let kill_after = grace_period.saturating_add(KILL_DELAY);
+        let outcome = timeout(kill_after, self.stop_gracefully(grace_period)).await;
         self.kill().await;
-        report.ok().flatten().unwrap_or(LeaveReport::new(false))
+
+        if let Ok(Some(report)) = outcome {
+            return report;
+        }
+        let is_announced = false;
+        LeaveReport::new(is_announced)
+    }
+
+    /// Runs the application's graceful shutdown if it has one, and otherwise leaves the cluster.
+    async fn stop_gracefully(&self, grace_period: Duration) -> Option<LeaveReport> {
+        match simulated::terminate(&self.0.node).await {
+            Some(report) => Some(report),
+            None => self.0.node.leave(grace_period).await.ok(),
+        }
     }
 
     pub(super) async fn kill(&self) {
         self.0.is_ending.set(true);
         // Do not kill the replica twice, because its replacement may already be using the same address.
-        if self.0.has_ended.replace(true) {
+        if self.0.is_killed.get() {
             return;
         }
+        self.0.is_killed.set(true);
+
         self.0.dns.withdraw(self.addr());
+        // As in a crash, the application must not react to the end of its node.
         self.0.tasks.set_paused(true);
+        // A suspended node could not shut down.
         self.0.clock.network().continue_process(self.addr());
         self.0.node.shutdown().await;
+
         self.0.tasks.kill();
         // The runtime drops the tasks in its next turn.
         tokio::task::yield_now().await;
     }
 }
 
+/// Waits until the node is ready or has stopped. Panics after [`STARTUP_TIMEOUT`].
 pub(super) async fn wait_until_ready(node: &Cluster) {
     let probe = async {
         while node.is_running() && !node.readiness().is_ready() {

@@ -1,4 +1,7 @@
 //! The tasks of one simulated process.
+//!
+//! The tasks run in a `LocalSet` of their own, which a single *driver* task polls. Pausing the driver therefore
+//! pauses all of them, and aborting the driver drops all of them.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -21,9 +24,10 @@ pub struct TaskSet {
     driver: JoinHandle<()>,
 }
 
+/// Decides whether the driver may poll the tasks.
 struct Gate {
     is_paused: Cell<bool>,
-    waker: RefCell<Waker>,
+    driver_waker: RefCell<Waker>,
 }
 
 impl fmt::Debug for TaskSet {
@@ -36,23 +40,28 @@ impl fmt::Debug for TaskSet {
 impl TaskSet {
     /// Starts an empty set on the current arbiter.
     pub fn start() -> Self {
-        let (new_tasks, mut receiver) = mpsc::unbounded_channel();
-        let gate = Rc::new(Gate { is_paused: Cell::new(false), waker: RefCell::new(Waker::noop().clone()) });
-        let driver_gate = gate.clone();
-        let driver = actix_rt::spawn(async move {
-            let set = LocalSet::new();
-            let mut run = pin!(replica_scope::enter(set.run_until(async {
-                while let Some(task) = receiver.recv().await {
-                    actix_rt::spawn(task);
-                }
-            })));
-            poll_fn(|cx| {
-                driver_gate.waker.borrow_mut().clone_from(cx.waker());
-                if driver_gate.is_paused.get() { Poll::Pending } else { run.as_mut().poll(cx) }
-            })
-            .await;
-        });
+        let (new_tasks, receiver) = mpsc::unbounded_channel();
+        let driver_waker = RefCell::new(Waker::noop().clone());
+        let gate = Rc::new(Gate { is_paused: Cell::new(false), driver_waker });
+        let driver = actix_rt::spawn(Self::drive(receiver, gate.clone()));
         Self { new_tasks, gate, driver }
+    }
+
+    async fn drive(mut new_tasks: mpsc::UnboundedReceiver<LocalTask>, gate: Rc<Gate>) {
+        let local_set = LocalSet::new();
+        let spawn_new_tasks = async {
+            while let Some(task) = new_tasks.recv().await {
+                actix_rt::spawn(task);
+            }
+        };
+        let all_tasks = local_set.run_until(spawn_new_tasks);
+        let mut all_tasks = pin!(replica_scope::enter(all_tasks));
+
+        poll_fn(|cx| {
+            gate.driver_waker.borrow_mut().clone_from(cx.waker());
+            if gate.is_paused.get() { Poll::Pending } else { all_tasks.as_mut().poll(cx) }
+        })
+        .await;
     }
 
     /// Adds a task to the set. If [`kill`](Self::kill) has already been called, the task is dropped without
@@ -63,15 +72,18 @@ impl TaskSet {
 
     /// Adds a task and waits for its result. Returns `None` if the task panics or the set is killed.
     pub async fn run<T: 'static>(&self, task: impl Future<Output = T> + 'static) -> Option<T> {
-        let (sender, result) = oneshot::channel();
-        self.spawn(async { _ = sender.send(task.await) });
-        result.await.ok()
+        let (sender, receiver) = oneshot::channel();
+        self.spawn(async {
+            let output = task.await;
+            let _ = sender.send(output);
+        });
+        receiver.await.ok()
     }
 
     /// Pauses or resumes all tasks.
     pub fn set_paused(&self, is_paused: bool) {
         self.gate.is_paused.set(is_paused);
-        self.gate.waker.borrow().wake_by_ref();
+        self.gate.driver_waker.borrow().wake_by_ref();
     }
 
     /// Drops all tasks without polling them again.
