@@ -78,7 +78,7 @@ impl NodeShared {
     #[cfg(feature = "testing")]
     pub(crate) async fn pass_injected_faults(&self, remote: SocketAddr, advertised: SocketAddr) {
         if let Some(faults) = &self.faults {
-            faults.met(remote, advertised).await;
+            faults.register_peer(remote, advertised).await;
         }
     }
 

@@ -9,11 +9,11 @@ use std::net::SocketAddr;
 #[error("{kind}")]
 pub(crate) struct TlsFault {
     /// The address of the peer.
-    pub(crate) with: SocketAddr,
+    pub(crate) peer: SocketAddr,
     pub(crate) kind: TlsFaultKind,
     /// True if the TLS handshake failed and the stream must be drained before it is closed. Without draining,
     /// the peer might not receive the TLS alert.
-    pub(crate) linger: bool,
+    pub(crate) must_drain: bool,
 }
 
 /// The kind of a TLS failure.
@@ -27,7 +27,7 @@ pub(crate) enum TlsFaultKind {
     #[error("the peer sent a TLS alert: {0}")]
     Alert(String),
     #[error("the peer closed the stream without a TLS close_notify; data may be truncated")]
-    Cut,
+    Truncated,
     #[error("TLS protocol error: {0}")]
     Broken(String),
 }

@@ -312,12 +312,12 @@ fn to_tls_fault(error: io::Error, peer: SocketAddr, phase: Phase) -> io::Error {
         }
         Some(Error::AlertReceived(alert)) => TlsFaultKind::Alert(format!("{alert:?}")),
         Some(cause) => TlsFaultKind::Broken(logs::text(cause).to_string()),
-        None if error.kind() == io::ErrorKind::UnexpectedEof => TlsFaultKind::Cut,
+        None if error.kind() == io::ErrorKind::UnexpectedEof => TlsFaultKind::Truncated,
         None => return error,
     };
 
-    let is_ended_by_peer = matches!(kind, TlsFaultKind::Alert(_) | TlsFaultKind::Cut);
-    let fault = TlsFault { with: peer, kind, linger: is_handshake && !is_ended_by_peer };
+    let is_ended_by_peer = matches!(kind, TlsFaultKind::Alert(_) | TlsFaultKind::Truncated);
+    let fault = TlsFault { peer, kind, must_drain: is_handshake && !is_ended_by_peer };
     // Avoid `UnexpectedEof`, which callers treat as an ordinary early close by the peer.
     io::Error::new(io::ErrorKind::InvalidData, fault)
 }

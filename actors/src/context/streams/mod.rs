@@ -59,15 +59,15 @@ fn report_tls_fault(core: &Core, fault: &TlsFault) {
         TlsFaultKind::NoTls => (DropReason::NoTls, LogLine::NoTls),
         TlsFaultKind::Certificate(_) => (DropReason::TlsCertificate, LogLine::TlsCertificate),
         TlsFaultKind::Alert(_) => (DropReason::TlsAlert, LogLine::TlsAlert),
-        TlsFaultKind::Cut => (DropReason::TlsCut, LogLine::TlsCut),
+        TlsFaultKind::Truncated => (DropReason::TlsCut, LogLine::TlsCut),
         TlsFaultKind::Broken(_) => (DropReason::TlsBroken, LogLine::TlsBroken),
     };
     core.counters.count_drop(reason);
 
-    let peer_addr = fault.with;
+    let peer_addr = fault.peer;
     let host = Subject::Host(peer_addr.ip());
     let line = line.of(host.clone());
-    if fault.kind == TlsFaultKind::Cut {
+    if fault.kind == TlsFaultKind::Truncated {
         log!(core, line, debug, with = %peer_addr, member = core.logs.member(&host), "stream closed: {fault}");
     } else {
         log!(core, line, warn, with = %peer_addr, member = core.logs.member(&host), "stream closed: {fault}");
@@ -140,7 +140,7 @@ fn dial_outcome(failure: &StreamError) -> DialOutcome {
             _ => DialOutcome::Unanswered,
         },
         StreamError::Wire(WireError::Truncated) => DialOutcome::Closed,
-        StreamError::Tls(fault) if fault.kind == TlsFaultKind::Cut => DialOutcome::Closed,
+        StreamError::Tls(fault) if fault.kind == TlsFaultKind::Truncated => DialOutcome::Closed,
         _ => DialOutcome::Unanswered,
     }
 }

@@ -167,7 +167,7 @@ async fn send_rejection(stream: &mut FramedStream<'_>, failure: &StreamError) {
             }
         }
         // The TLS alert carries the reason, and needs time to arrive.
-        StreamError::Tls(ref fault) if fault.linger => stream.refuse(&[]).await,
+        StreamError::Tls(ref fault) if fault.must_drain => stream.refuse(&[]).await,
         _ => {}
     }
 }

@@ -239,7 +239,7 @@ impl Faults {
 
     /// Records that the stream accepted from the address `source` belongs to `peer`. Then waits until no fault
     /// blocks incoming streams from that peer.
-    pub(crate) async fn met(&self, source: SocketAddr, peer: SocketAddr) {
+    pub(crate) async fn register_peer(&self, source: SocketAddr, peer: SocketAddr) {
         self.table.register_peer(source, peer).await;
     }
 

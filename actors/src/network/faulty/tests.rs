@@ -44,7 +44,8 @@ async fn faulty_network_corrupts_datagrams() {
     node.try_send(b"whole", peer.local_addr()).unwrap();
     peer.try_send(b"whole", node.local_addr()).unwrap();
 
-    assert_ne!([receive(&peer).await, receive(&node).await], [b"whole", b"whole"]);
+    assert_ne!(receive(&peer).await, b"whole");
+    assert_ne!(receive(&node).await, b"whole");
 }
 
 #[actix_rt::test]

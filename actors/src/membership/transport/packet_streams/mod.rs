@@ -266,7 +266,9 @@ impl<'a> StreamTask<'a> {
                 Ok(0) => return End::Broken,
                 Ok(len) => is_busy = len >= QUIET_READ_SIZE,
                 // A process that is killed sends no TLS close_notify.
-                Err(error) if TlsFault::of(&error).is_some_and(|fault| fault.kind == TlsFaultKind::Cut) => {
+                Err(error)
+                    if TlsFault::of(&error).is_some_and(|fault| fault.kind == TlsFaultKind::Truncated) =>
+                {
                     return End::Fin;
                 }
                 Err(_) => return End::Broken,

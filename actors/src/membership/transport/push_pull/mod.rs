@@ -511,7 +511,7 @@ fn exchange_error(node: &TransportNode, addr: SocketAddr, failure: StreamError) 
 fn tls_error(addr: SocketAddr, fault: &TlsFault) -> JoinError {
     match fault.kind {
         // A proxy without a backend closes the connection, whereas a peer that refuses sends an alert.
-        TlsFaultKind::Cut => JoinError::NoAnswer(addr),
+        TlsFaultKind::Truncated => JoinError::NoAnswer(addr),
         _ => JoinError::Tls(addr, fault.to_string()),
     }
 }
