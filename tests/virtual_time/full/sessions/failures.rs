@@ -1,4 +1,4 @@
-//! Crashes, deploys and partitions.
+//! Logins and logouts across crashes, deploys and partitions.
 
 use std::cell::Cell;
 
@@ -61,42 +61,65 @@ async fn logout_behind_proxy(cluster: &TestCluster, number: usize, cookie: &str)
     assert_eq!(response.status, 401, "{:?}: {response:?}", site.adapter);
 }
 
-/// Logs users in, and every second user out, on changing replicas while `deploy` runs.
+/// Returns the site of a ready replica. Consecutive numbers select the replicas in turn.
+fn round_robin_site(cluster: &TestCluster, number: usize) -> Site {
+    let sites = ready_sites(cluster);
+    sites[number % sites.len()].clone()
+}
+
+/// The state that every replica should have for a session.
+struct ExpectedSession {
+    cookie: String,
+    /// `None` after a logout.
+    user: Option<&'static str>,
+}
+
+/// Logs a user in and, if `number` is odd, out again on the next replica. Checks that each change is visible on
+/// all ready replicas immediately.
+async fn run_session(cluster: &TestCluster, number: usize) -> ExpectedSession {
+    let cookie = login(&round_robin_site(cluster, number), "ann").await;
+    assert_everywhere(cluster, &cookie, Some("ann"));
+    if number.is_multiple_of(2) {
+        return ExpectedSession { cookie, user: Some("ann") };
+    }
+
+    logout_behind_proxy(cluster, number + 1, &cookie).await;
+    assert_everywhere(cluster, &cookie, None);
+    ExpectedSession { cookie, user: None }
+}
+
+/// Runs `deploy` while users log in and out, and checks that the new replicas have every login and logout.
 async fn deploy_under_traffic(cluster: &TestCluster, deploy: &Deploy) {
-    cluster.start(3, app).await;
-    let is_done = Cell::new(false);
-    let deploying = async {
+    const REPLICAS: usize = 3;
+
+    cluster.start(REPLICAS, app).await;
+
+    let is_deployed = Cell::new(false);
+    let run_deploy = async {
         cluster.run_for(ms(200)).await;
         cluster.deploy(deploy, app).await;
-        is_done.set(true);
+        is_deployed.set(true);
     };
-    let traffic = async {
+    let run_traffic = async {
         let mut sessions = Vec::new();
-        while !is_done.get() {
+        while !is_deployed.get() {
             let number = sessions.len();
-            let replica = |offset: usize| {
-                let sites = ready_sites(cluster);
-                sites[(number + offset) % sites.len()].clone()
-            };
-            let cookie = login(&replica(0), "ann").await;
-            assert_everywhere(cluster, &cookie, Some("ann"));
-            let user = (number % 2 == 0).then_some("ann");
-            if user.is_none() {
-                logout_behind_proxy(cluster, number + 1, &cookie).await;
-                assert_everywhere(cluster, &cookie, None);
-            }
-            sessions.push((cookie, user));
+            let session = run_session(cluster, number).await;
+            sessions.push(session);
+
             // The delay grows, because some deploys take milliseconds and others take minutes.
-            sleep(ms(1 + number as u64 / 2) + deploy.ready_delay / 5).await;
+            let delay = ms(1 + number as u64 / 2) + deploy.ready_delay / 5;
+            sleep(delay).await;
         }
         sessions
     };
-    let ((), sessions) = tokio::join!(deploying, traffic);
+    let ((), sessions) = tokio::join!(run_deploy, run_traffic);
+
     let sites = ready_sites(cluster);
-    assert_eq!(sites.len(), 3);
+    assert_eq!(sites.len(), REPLICAS);
     assert!(sessions.len() > 10, "{} sessions", sessions.len());
-    for (cookie, user) in &sessions {
-        assert_on(&sites, cookie, *user);
+    for session in &sessions {
+        assert_on(&sites, &session.cookie, session.user);
     }
 }
 
