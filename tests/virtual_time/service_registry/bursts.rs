@@ -21,18 +21,23 @@ type Counts = Rc<Cell<(u32, u64)>>;
 
 /// Subscribes an actor that needs `delay` for every `period` messages.
 fn subscribe(topic: &Topic<Price>, delay: Duration, period: u32) -> (Counts, Registration) {
-    let (counts, (recipient, mut events)) = (Counts::default(), channel::<TopicEvent<Price>>());
-    let shared = counts.clone();
+    let (recipient, mut events) = channel::<TopicEvent<Price>>();
+    let counts = Counts::default();
+    let task_counts = counts.clone();
     #[expect(clippy::disallowed_methods, reason = "the counts reveal a panic")]
     actix::spawn(async move {
         while let Some((event, _)) = events.recv().await {
-            let (received, missed) = shared.get();
-            shared.set(match event {
+            let (received, missed) = task_counts.get();
+            match event {
                 TopicEvent::Message(price) => {
-                    (received + u32::from(u64::from(price.0) == u64::from(received) + missed), missed)
+                    let is_in_order = u64::from(price.0) == u64::from(received) + missed;
+                    if is_in_order {
+                        task_counts.set((received + 1, missed));
+                    }
                 }
-                TopicEvent::Missed(count) => (received, missed + count),
-            });
+                TopicEvent::Missed(count) => task_counts.set((received, missed + count)),
+            }
+
             if received % period == period - 1 {
                 sleep(delay).await;
             }
@@ -52,10 +57,12 @@ async fn publish(topic: &Topic<Price>, count: u32) -> Duration {
 
 async fn publish_from(topic: &Topic<Price>, first: u32, count: u32) -> Duration {
     let began = Instant::now();
-    let reaches = stream::iter(first..first + count)
+    let mut reaches = stream::iter(first..first + count)
         .map(|number| topic.publish(&Price(number)).unwrap())
         .buffered(1000);
-    reaches.for_each(async |reach| assert_eq!(reach.missed, [])).await;
+    while let Some(reach) = reaches.next().await {
+        assert_eq!(reach.missed, []);
+    }
     began.elapsed()
 }
 

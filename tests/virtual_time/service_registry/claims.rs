@@ -18,40 +18,43 @@ use super::actors::{Desk, PROPAGATION_DELAY, Quote, cluster, with_cluster};
 /// Long enough for each side of a partition to declare the other one dead.
 const DETECTION_DELAY: std::time::Duration = secs(60);
 
-fn claim(services: &Services, name: &str, by: usize) -> Result<Registration, ServicesError> {
-    services.claim::<Quote>(name, Desk(by as u32).start())
+/// Claims a name for a new actor. `node` is the index of the node that `services` belongs to.
+fn claim(services: &Services, name: &str, node: usize) -> Result<Registration, ServicesError> {
+    services.claim::<Quote>(name, Desk(node as u32).start())
 }
 
-/// Returns the node that holds a name. Panics unless all nodes agree.
-fn holder(all: &[Services], name: &str, about: &str) -> Option<String> {
-    let held: Vec<Vec<String>> = all
-        .iter()
-        .map(|services| {
-            let entries = services.list(name).unwrap();
-            entries.iter().map(|entry| entry.node().name().to_owned()).collect()
-        })
-        .collect();
-    assert!(
-        held.iter().all(|names| *names == held[0]),
-        "{about}: the nodes disagree about {name:?}: {held:?}"
-    );
-    assert!(held[0].len() <= 1, "{about}: {name:?} has several holders: {held:?}");
-    held[0].first().cloned()
+/// Returns the node that holds a name. Panics with `context` unless all nodes agree.
+fn holder(nodes: &[Services], name: &str, context: &str) -> Option<String> {
+    let holders_seen_by = |services: &Services| -> Vec<String> {
+        let entries = services.list(name).unwrap();
+        entries.iter().map(|entry| entry.node().name().to_owned()).collect()
+    };
+    let views: Vec<_> = nodes.iter().map(holders_seen_by).collect();
+
+    let holders = &views[0];
+    let all_agree = views.iter().all(|view| view == holders);
+    assert!(all_agree, "{context}: the nodes disagree about {name:?}: {views:?}");
+    assert!(holders.len() <= 1, "{context}: {name:?} has several holders: {views:?}");
+    holders.first().cloned()
 }
 
-/// Partitions the cluster. `parts[i]` is the side that node `i` is on.
-fn cut(world: &World, parts: &[usize]) {
-    for (a, part) in parts.iter().enumerate() {
-        for (b, _) in parts.iter().enumerate().filter(|(_, other)| *other != part) {
-            world.network.cut(addr(a), addr(b));
+/// Partitions the cluster. `sides[i]` is the side that node `i` is on.
+fn cut(world: &World, sides: &[usize]) {
+    for from in 0..sides.len() {
+        for to in 0..sides.len() {
+            if sides[from] != sides[to] {
+                world.network.cut(addr(from), addr(to));
+            }
         }
     }
 }
 
-async fn until_all_are_alive(world: &World, about: &str) {
-    let n = world.nodes.len();
-    let agree = |world: &World| (0..n).all(|i| world.all_hold(0..n, i, MemberState::Alive));
-    assert!(world.wait_until(secs(300), agree).await.is_some(), "{about}: the cluster has not healed");
+async fn until_all_are_alive(world: &World, context: &str) {
+    let size = world.nodes.len();
+    let are_all_alive =
+        |world: &World| (0..size).all(|node| world.all_hold(0..size, node, MemberState::Alive));
+    let healed = world.wait_until(secs(300), are_all_alive).await;
+    assert!(healed.is_some(), "{context}: the cluster has not healed");
 }
 
 #[test]
@@ -118,67 +121,83 @@ fn claim_reaches_all_nodes_promptly_after_a_partition_into_three_sides() {
 
 /// Runs one random partition. The seed selects the sides, the duration, and which nodes claim which name
 /// when. Afterwards, the holder must match the rules of `Services::claim`.
+///
+/// The name "old" has a holder before the partition, and the name "new" has none.
 async fn partition(seed: u64) {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
-    let n = rng.random_range(2..=7);
-    let (world, nodes) = cluster(seed, n).await;
-    let count = rng.random_range(1..4);
-    let parts: Vec<usize> = (0..n).map(|_| rng.random_range(0..count)).collect();
-    let size = |part: usize| parts.iter().filter(|other| **other == part).count();
-    let has_half = |node: usize| 2 * size(parts[node]) >= n;
-    let about = format!("seed {seed}: parts {parts:?}");
-    let old = rng.random_range(0..n);
-    let mut kept = vec![claim(&nodes[old], "old", old).unwrap()];
-    // The latest holder on a side with at least half of the nodes, if any.
-    let mut right = (old, has_half(old));
+    let size = rng.random_range(2..=7);
+    let (world, nodes) = cluster(seed, size).await;
+    let side_count = rng.random_range(1..4);
+    let sides: Vec<usize> = (0..size).map(|_| rng.random_range(0..side_count)).collect();
+    let context = format!("seed {seed}: parts {sides:?}");
+
+    let first_holder = rng.random_range(0..size);
+    let mut registrations = vec![claim(&nodes[first_holder], "old", first_holder).unwrap()];
     sleep(ms(rng.random_range(10_000..60_000))).await;
-    cut(&world, &parts);
+    cut(&world, &sides);
     // Some claims are made before the partition is detected.
     sleep(ms(rng.random_range(0..40_000))).await;
-    let mut new = None;
-    for by in 0..n {
-        if rng.random::<bool>() {
+
+    let mut winner_of_old = first_holder;
+    let mut winner_of_new = None;
+    for node in 0..size {
+        let is_passive: bool = rng.random();
+        if is_passive {
             continue;
         }
-        match claim(&nodes[by], "old", by) {
-            Ok(claimed) => {
-                kept.push(claimed);
+        let side_size = sides.iter().filter(|side| **side == sides[node]).count();
+
+        match claim(&nodes[node], "old", node) {
+            Ok(registration) => {
+                registrations.push(registration);
                 // Between equal halves, the later claim wins.
-                if has_half(by) {
-                    right = (by, true);
+                if 2 * side_size >= size {
+                    winner_of_old = node;
                 }
             }
-            Err(error) => assert!(matches!(error, ServicesError::Taken(_)), "{about}: {error}"),
+            Err(error) => assert!(matches!(error, ServicesError::Taken(_)), "{context}: {error}"),
         }
-        if let Ok(claimed) = claim(&nodes[by], "new", by) {
-            kept.push(claimed);
+
+        if let Ok(registration) = claim(&nodes[node], "new", node) {
+            registrations.push(registration);
             // Without a previous holder, only the start times of the nodes break a tie between equal halves.
-            if 2 * size(parts[by]) > n {
-                new = Some(by);
+            if 2 * side_size > size {
+                winner_of_new = Some(node);
             }
         }
         sleep(ms(rng.random_range(0..20_000))).await;
     }
+
     // Wait until every node has detected the partition. Otherwise a node would still count the members on the
     // other side.
     sleep(secs(10)).await;
     world.network.heal();
-    until_all_are_alive(&world, &about).await;
+    until_all_are_alive(&world, &context).await;
     sleep(secs(60)).await;
-    let name = |node: usize| format!("n{node:03}");
-    assert_eq!(holder(&nodes, "old", &about), Some(name(right.0)), "{about}, held by {old}");
-    let newest = holder(&nodes, "new", &about);
-    if let Some(new) = new {
-        assert_eq!(newest, Some(name(new)), "{about}");
+
+    let holder_of_old = holder(&nodes, "old", &context);
+    assert_eq!(holder_of_old, Some(node_name(winner_of_old)), "{context}, held by {first_holder}");
+    let holder_of_new = holder(&nodes, "new", &context);
+    if let Some(winner) = winner_of_new {
+        assert_eq!(holder_of_new, Some(node_name(winner)), "{context}");
     }
-    for registration in &kept {
-        let entry = registration.entry();
-        let holds = holder(&nodes, entry.name(), &about).as_deref() == Some(entry.node().name());
-        let told = registration.ended().now_or_never();
-        assert_eq!(told, (!holds).then_some(Ended::Replaced), "{about}: {entry:?}");
-    }
+    assert_only_losers_are_notified(&nodes, &registrations, &context);
+
     for node in &world.nodes {
         node.shutdown().await;
+    }
+}
+
+fn node_name(node: usize) -> String {
+    format!("n{node:03}")
+}
+
+fn assert_only_losers_are_notified(nodes: &[Services], registrations: &[Registration], context: &str) {
+    for registration in registrations {
+        let entry = registration.entry();
+        let is_holder = holder(nodes, entry.name(), context).as_deref() == Some(entry.node().name());
+        let expected_end = if is_holder { None } else { Some(Ended::Replaced) };
+        assert_eq!(registration.ended().now_or_never(), expected_end, "{context}: {entry:?}");
     }
 }
 
@@ -238,32 +257,43 @@ fn registry_starts_immediately_if_peers_have_no_registry() {
     });
 }
 
-/// The nodes that are running a job, and the peak number of concurrent runs.
+/// Tracks the runs of a job.
 #[derive(Clone, Default)]
-struct Running(Rc<RefCell<Vec<usize>>>, Rc<Cell<usize>>);
+struct Running {
+    /// The nodes that are running the job.
+    nodes: Rc<RefCell<Vec<usize>>>,
+    /// The highest number of concurrent runs so far.
+    peak: Rc<Cell<usize>>,
+}
 
 /// A guard that counts a node as running the job.
-struct RunGuard(Running, usize);
+struct RunGuard {
+    running: Running,
+    node: usize,
+}
 
 impl Running {
     fn begin(&self, node: usize) -> RunGuard {
-        self.0.borrow_mut().push(node);
-        self.1.set(self.1.get().max(self.0.borrow().len()));
-        RunGuard(self.clone(), node)
+        let mut nodes = self.nodes.borrow_mut();
+        nodes.push(node);
+        self.peak.update(|peak| peak.max(nodes.len()));
+        RunGuard { running: self.clone(), node }
     }
 }
 
 impl Drop for RunGuard {
     fn drop(&mut self) {
-        self.0.0.borrow_mut().retain(|node| *node != self.1);
+        self.running.nodes.borrow_mut().retain(|node| *node != self.node);
     }
 }
 
+/// Lets a node compete for a job that never ends.
 fn run_job(services: &Services, node: usize, running: &Running) {
-    let (services, running) = (services.clone(), running.clone());
+    let services = services.clone();
+    let running = running.clone();
     spawn(async move {
         let job = async || {
-            let _runs = running.begin(node);
+            let _guard = running.begin(node);
             std::future::pending::<()>().await;
         };
         let _ = services.while_claimed("cron", job).await;
@@ -280,8 +310,8 @@ fn job_runs_on_one_node_at_a_time_while_the_others_stand_by_and_take_over() {
             }
             for left in (7..=9).rev() {
                 sleep(secs(20)).await;
-                let now = running.0.borrow().clone();
-                assert_eq!((now.len(), running.1.get()), (1, 1), "{now:?}");
+                let now = running.nodes.borrow().clone();
+                assert_eq!((now.len(), running.peak.get()), (1, 1), "{now:?}");
                 assert_eq!(nodes[now[0]].standing_by("cron").len(), left);
                 if !crash {
                     world.nodes[now[0]].leave(secs(2)).await.unwrap();
@@ -289,7 +319,7 @@ fn job_runs_on_one_node_at_a_time_while_the_others_stand_by_and_take_over() {
                 world.kill(now[0]).await;
             }
             sleep(secs(20)).await;
-            assert_eq!((running.0.borrow().len(), running.1.get()), (1, 1));
+            assert_eq!((running.nodes.borrow().len(), running.peak.get()), (1, 1));
         });
     }
 }
@@ -304,11 +334,11 @@ fn job_is_dropped_when_its_node_loses_the_name_and_returns_its_result() {
         sleep(secs(30)).await;
         run_job(&nodes[1], 1, &running);
         sleep(secs(30)).await;
-        assert_eq!(*running.0.borrow(), [0, 1], "the job should run once on each side");
+        assert_eq!(*running.nodes.borrow(), [0, 1], "the job should run once on each side");
         world.network.heal();
         until_all_are_alive(&world, "").await;
         sleep(secs(2)).await;
-        assert_eq!(*running.0.borrow(), [1]);
+        assert_eq!(*running.nodes.borrow(), [1]);
         assert_eq!(nodes[2].standing_by("cron"), [world.id(0)]);
         assert_eq!(nodes[2].while_claimed("once", async || 7).await, Ok(7));
         sleep(PROPAGATION_DELAY).await;

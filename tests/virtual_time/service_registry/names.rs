@@ -109,6 +109,8 @@ fn watch_reports_each_end_once_with_its_reason() {
             describe(&heard.take()),
             [r#"snapshot ["desk/eur on n001", "desk/eur on n002", "desk/eur on n003", "desk/eur on n004"]"#]
         );
+
+        // One registration is dropped, one node leaves, and one crashes.
         drop(kept.remove(0));
         world.nodes[2].leave(secs(1)).await.unwrap();
         world.kill(3).await;
@@ -123,6 +125,7 @@ fn watch_reports_each_end_once_with_its_reason() {
                 "down desk/eur on n003: NodeDead"
             ]
         );
+
         // During a partition, the watcher's node declares the other node dead. After the partition heals, the
         // watch reports that node's actor as new.
         world.network.partition(&[addr(0), addr(1)], &[addr(4)]);
@@ -133,6 +136,7 @@ fn watch_reports_each_end_once_with_its_reason() {
             describe(&heard.take()),
             ["unreachable desk/eur on n004", "down desk/eur on n004: NodeDead", "up desk/eur on n004"]
         );
+
         let ended = futures_util::future::join_all(ends).await;
         assert_eq!(ended, [Ended::Stopped, Ended::NodeLeft, Ended::NodeDead, Ended::NodeDead]);
         assert_eq!(ask(&nodes[0], "desk/eur").await, Some(4));

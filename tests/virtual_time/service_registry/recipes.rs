@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
 use std::rc::Rc;
+use std::time::Duration;
 
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist::{Cluster, channel};
@@ -45,33 +46,52 @@ async fn start_cache(node: Cluster) -> Cache {
 
 /// Injects a fault, and ends it.
 async fn disturb(cluster: &TestCluster, rng: &mut Xoshiro256PlusPlus) {
-    let (one, duration) = (rng.random_range(0..3), *[ms(500), secs(4), secs(30)].choose(rng).unwrap());
+    let victim = rng.random_range(0..3);
+    let duration = *[ms(500), secs(4), secs(30)].choose(rng).unwrap();
     match rng.random_range(0..4) {
-        0 => drop(cluster.rolling_deploy(start_cache).await),
-        1 => cluster.kill(one).await,
-        2 => cluster.pause(one, duration).await,
-        _ => {
-            // The third replica is on one of the sides, or reaches both.
-            cluster.partition(&[one], &[(one + 1) % 3, (one + 2) % 3][..rng.random_range(1..=2)]);
-            sleep(duration).await;
-            match (rng.random_range(0..3), rng.random_range(0..3)) {
-                (0, victim) => drop(cluster.terminate(victim, secs(2)).await),
-                (1, victim) => cluster.kill(victim).await,
-                _ => {}
-            }
-            sleep(duration / 4).await;
-            cluster.heal();
+        0 => {
+            cluster.rolling_deploy(start_cache).await;
         }
+        1 => cluster.kill(victim).await,
+        2 => cluster.pause(victim, duration).await,
+        _ => partition(cluster, victim, duration, rng).await,
     }
-    cluster.start(3 - cluster.replicas().len(), start_cache).await;
+
+    let missing_replicas = 3 - cluster.replicas().len();
+    cluster.start(missing_replicas, start_cache).await;
+}
+
+/// Cuts a replica off from one peer or from both. Any replica may stop before the network heals.
+async fn partition(cluster: &TestCluster, victim: usize, duration: Duration, rng: &mut Xoshiro256PlusPlus) {
+    let peers = [(victim + 1) % 3, (victim + 2) % 3];
+    let unreachable_peers = rng.random_range(1..=2);
+    cluster.partition(&[victim], &peers[..unreachable_peers]);
+    sleep(duration).await;
+
+    let stop_kind = rng.random_range(0..3);
+    let stopping_replica = rng.random_range(0..3);
+    match stop_kind {
+        0 => {
+            cluster.terminate(stopping_replica, secs(2)).await;
+        }
+        1 => cluster.kill(stopping_replica).await,
+        _ => {}
+    }
+
+    sleep(duration / 4).await;
+    cluster.heal();
 }
 
 /// Reads or writes a random key on a random replica. `versions` is the database.
 fn request(cluster: &TestCluster, versions: &Rc<[Cell<u64>]>, rng: &mut Xoshiro256PlusPlus) {
     let ready: Vec<_> = cluster.replicas().into_iter().filter(|replica| replica.is_ready()).collect();
     let Some(replica) = ready.choose(rng) else { return };
-    let (cache, versions, key) = (replica.app::<Cache>(), versions.clone(), rng.random_range(0..KEYS));
-    let (is_write, delay) = (rng.random_bool(0.2), ms(rng.random_range(0..2000)));
+    let key = rng.random_range(0..KEYS);
+    let is_write = rng.random_bool(0.2);
+    let delay = ms(rng.random_range(0..2000));
+
+    let cache = replica.app::<Cache>();
+    let versions = versions.clone();
     replica.spawn(async move {
         if is_write {
             versions[key].set(versions[key].get() + 1);
@@ -158,7 +178,8 @@ async fn start_rooms(node: Cluster) -> Rooms {
 
 /// Follows room 1 on a replica, and returns the lines that are shown.
 fn follow(cluster: &TestCluster, replica: usize) -> Rc<RefCell<Vec<String>>> {
-    let (rooms, shown) = (cluster.app::<Rooms>(replica), Rc::<RefCell<Vec<_>>>::default());
+    let rooms = cluster.app::<Rooms>(replica);
+    let shown = Rc::<RefCell<Vec<_>>>::default();
     let lines = shown.clone();
     cluster.replica(replica).spawn(async move {
         let _ = rooms.follow(1, |line| lines.borrow_mut().push(line.text.clone())).await;

@@ -32,6 +32,7 @@ fn each_message_is_sent_once_per_node_and_delivered_once_per_subscriber() {
         sleep(PROPAGATION_DELAY).await;
         assert_eq!(topics[3].presence().len(), 30);
         assert_eq!(topics[3].presence().iter().filter(|entry| entry.label() == "first").count(), 3);
+
         // The first message gives the nodes the initial sequence number.
         assert_eq!(topics[0].publish(&Price(0)).unwrap().await.reached.len(), 3);
         sleep(PROPAGATION_DELAY).await;
@@ -49,6 +50,7 @@ fn each_message_is_sent_once_per_node_and_delivered_once_per_subscriber() {
         for (_, _, received) in &subscribers {
             assert_eq!(received.take(), (0..100).map(|n| price(0, n)).collect::<Vec<_>>());
         }
+
         // A node whose subscribers have stopped gets no more messages.
         for (_, recorder, _) in &subscribers[20..] {
             recorder.send(Stop).await.unwrap();
