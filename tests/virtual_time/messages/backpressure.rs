@@ -98,6 +98,7 @@ fn message_too_large_for_its_peer_is_refused_and_delays_nothing() {
         let world = unequal(small).await;
         let heard = serve(&world.nodes[1]);
         let peer = world.peer(0, 1);
+
         // The peer's limits are unknown before the first connection.
         let all =
             [10, 20_000, 200_000, 1_000].map(|len| peer.send(&load(len)).expect("the message is queued"));
@@ -107,6 +108,8 @@ fn message_too_large_for_its_peer_is_refused_and_delays_nothing() {
         }
         let large = Err(NotSent::Never(Cause::TooLarge));
         assert_eq!(outcomes, [Ok(()), Ok(()), large, Ok(())]);
+
+        // Now the sender applies the peer's limits itself.
         let too_large = peer.send(&load(200_000)).expect_err("the peer's limit is known");
         assert!(
             matches!(too_large, SendError::TooLarge { max: 100_000, len } if len > 200_000),
@@ -114,6 +117,7 @@ fn message_too_large_for_its_peer_is_refused_and_delays_nothing() {
         );
         let sent = peer.send(&load(4_000)).expect("the message uses the bulk lane");
         assert_eq!(timeout(TIMEOUT, sent).await.expect("no timeout"), Ok(()));
+
         let mut heard = heard.borrow().clone();
         heard.sort_unstable();
         assert_eq!(heard, [10, 1_000, 4_000, 20_000]);

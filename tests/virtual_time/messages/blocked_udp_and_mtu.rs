@@ -41,48 +41,62 @@ fn settings() -> Config {
 #[peer_message(kind = "paths.note/1")]
 struct Note(Bytes);
 
-/// For each received payload, the delivery count and whether the last delivery used a stream.
-type Received = Rc<RefCell<BTreeMap<Bytes, (usize, bool)>>>;
+/// How a node has received one payload.
+#[derive(Default)]
+struct Delivery {
+    count: usize,
+    /// Whether the last delivery of the payload as raw bytes used a stream.
+    used_stream: bool,
+}
 
+/// The raw bytes and the notes that one node has received.
 #[derive(Clone, Default)]
 struct Deliveries {
-    heard: Received,
+    by_payload: Rc<RefCell<BTreeMap<Bytes, Delivery>>>,
+    /// The sender of each note.
     senders: Rc<RefCell<Vec<NodeId>>>,
+}
+
+impl Deliveries {
+    /// Returns how often a payload has arrived.
+    fn times(&self, payload: &Bytes) -> usize {
+        self.by_payload.borrow().get(payload).map_or(0, |delivery| delivery.count)
+    }
 }
 
 fn listen(node: &Cluster) -> Deliveries {
     let deliveries = Deliveries::default();
-    let heard = deliveries.heard.clone();
-    let bytes = Recorder::spawn(move |m: UserBytes| {
-        let mut heard = heard.borrow_mut();
-        let of = heard.entry(m.bytes).or_default();
-        *of = (of.0 + 1, m.reliable);
+
+    let by_payload = deliveries.by_payload.clone();
+    let bytes_recorder = Recorder::spawn(move |message: UserBytes| {
+        let mut by_payload = by_payload.borrow_mut();
+        let delivery = by_payload.entry(message.bytes).or_default();
+        delivery.count += 1;
+        delivery.used_stream = message.reliable;
     });
-    let Deliveries { heard, senders } = deliveries.clone();
-    let notes = Recorder::spawn(move |m: FromPeer<Note>| {
-        senders.borrow_mut().push(m.from);
-        heard.borrow_mut().entry(m.msg.0).or_default().0 += 1;
+
+    let Deliveries { by_payload, senders } = deliveries.clone();
+    let note_recorder = Recorder::spawn(move |message: FromPeer<Note>| {
+        let Note(payload) = message.msg;
+        senders.borrow_mut().push(message.from);
+        by_payload.borrow_mut().entry(payload).or_default().count += 1;
     });
-    node.serve_bytes(bytes.recipient()).expect("the node is running").detach();
-    node.serve_from::<Note>(notes.recipient()).expect("the node is running").detach();
+
+    node.serve_bytes(bytes_recorder.recipient()).expect("the node is running").detach();
+    node.serve_from::<Note>(note_recorder.recipient()).expect("the node is running").detach();
     deliveries
 }
 
-impl Deliveries {
-    fn times(&self, what: &Bytes) -> usize {
-        self.heard.borrow().get(what).map_or(0, |heard| heard.0)
-    }
-}
-
-fn text(what: impl std::fmt::Display) -> Bytes {
-    Bytes::from(format!("{what:.<80}"))
+/// Returns a payload that is padded to 80 bytes.
+fn text(content: impl std::fmt::Display) -> Bytes {
+    Bytes::from(format!("{content:.<80}"))
 }
 
 /// Drops a node's outgoing datagrams, incoming datagrams, or both. Streams are unaffected.
-fn block_udp(world: &World, i: usize, [out, into]: [bool; 2]) {
+fn block_udp(world: &World, node: usize, [blocks_outgoing, blocks_incoming]: [bool; 2]) {
     let blocked = Link { loss: 1.0, ..Link::default() };
-    world.network.set_outward(addr(i), out.then(|| blocked.clone()));
-    world.network.set_inward(addr(i), into.then_some(blocked));
+    world.network.set_outward(addr(node), blocks_outgoing.then(|| blocked.clone()));
+    world.network.set_inward(addr(node), blocks_incoming.then_some(blocked));
 }
 
 /// Broadcasts from node `origin`, waits until all peers have received the message, and checks the sender's
@@ -91,16 +105,18 @@ async fn broadcast_to_all(
     world: &World,
     recorders: &[Deliveries],
     origin: usize,
-    what: Bytes,
+    payload: Bytes,
     within: Duration,
 ) {
-    let spread = broadcast(&world.nodes[origin], what.clone());
-    let missing = || {
-        (0..recorders.len()).filter(|i| *i != origin && recorders[*i].times(&what) == 0).collect::<Vec<_>>()
+    let sent = broadcast(&world.nodes[origin], payload.clone());
+
+    let unreached_peers = || -> Vec<usize> {
+        let peers = (0..recorders.len()).filter(|node| *node != origin);
+        peers.filter(|peer| recorders[*peer].times(&payload) == 0).collect()
     };
-    let all = world.wait_until(within, |_| missing().is_empty()).await;
-    assert!(all.is_some(), "{what:?} has not reached {:?}", missing());
-    assert_eq!(timeout(within, spread).await, Ok(Ok(())));
+    let reached_all = world.wait_until(within, |_| unreached_peers().is_empty()).await;
+    assert!(reached_all.is_some(), "{payload:?} has not reached {:?}", unreached_peers());
+    assert_eq!(timeout(within, sent).await, Ok(Ok(())));
 }
 
 #[test]
@@ -117,8 +133,11 @@ fn member_with_blocked_udp_gets_each_broadcast_once_and_can_broadcast() {
                 broadcast_to_all(&world, &recorders, n % 5, text(n), secs(1)).await;
             }
             sleep(secs(10)).await;
-            for ear in &recorders {
-                assert!(ear.heard.borrow().values().all(|heard| heard.0 == 1), "{ways:?}");
+            for recorder in &recorders {
+                assert!(
+                    recorder.by_payload.borrow().values().all(|delivery| delivery.count == 1),
+                    "{ways:?}"
+                );
             }
             assert!(world.nodes.iter().all(|node| node.view().alive_count() == 5));
         });
@@ -136,7 +155,7 @@ fn member_with_blocked_udp_gets_few_copies_in_a_large_cluster() {
         sleep(secs(10)).await;
         let copies = || {
             let metrics = world.nodes[deaf].metrics();
-            metrics.dropped["seen_broadcast"] + recorders[deaf].heard.borrow().len() as u64
+            metrics.dropped["seen_broadcast"] + recorders[deaf].by_payload.borrow().len() as u64
         };
         let before = copies();
         let origins = (0..20).map(|n| if n % 4 == 0 { deaf } else { n * 5 });
@@ -154,10 +173,15 @@ fn member_with_blocked_udp_gets_few_copies_in_a_large_cluster() {
             broadcast_to_all(&world, &recorders, n, text(n), secs(5)).await;
         }
         sleep(secs(5)).await;
-        for ear in &recorders {
-            let heard = ear.heard.borrow();
-            assert!(heard.values().all(|heard| heard.0 == 1));
-            assert!((20..30).filter(|n| heard.get(&text(n)).is_none_or(|heard| heard.1)).count() <= 1);
+        for recorder in &recorders {
+            let by_payload = recorder.by_payload.borrow();
+            assert!(by_payload.values().all(|delivery| delivery.count == 1));
+            assert!(
+                (20..30)
+                    .filter(|n| by_payload.get(&text(n)).is_none_or(|delivery| delivery.used_stream))
+                    .count()
+                    <= 1
+            );
         }
     });
 }
@@ -192,7 +216,7 @@ fn distant_member_with_blocked_udp_keeps_up_with_many_broadcasts() {
         assert!(
             world.wait_until(secs(5), all).await.is_some(),
             "{} of 400",
-            recorders[3].heard.borrow().len()
+            recorders[3].by_payload.borrow().len()
         );
     });
 }
@@ -231,26 +255,28 @@ fn member_with_blocked_udp_learns_of_changes_and_its_own_spread() {
 }
 
 /// Starts nodes on a network with a small MTU, with metadata and ping payloads of the maximum size.
-async fn narrow(seed: u64, config: Config, key: bool, label: &str) -> (World, Vec<Deliveries>) {
+async fn narrow(seed: u64, config: Config, has_key: bool, label: &str) -> (World, Vec<Deliveries>) {
+    const NODES: usize = 12;
+
     let mut world = World::new(seed, config);
     world.network.set_default(Link { largest: NARROW, ..Link::default() });
-    for i in 0..12 {
-        let mut node = world.builder(i).label(label);
-        if key {
-            node = node.key(Key::from_bytes(&[3; 32]).expect("a key"));
+    for index in 0..NODES {
+        let mut builder = world.builder(index).label(label);
+        if has_key {
+            builder = builder.key(Key::from_bytes(&[3; 32]).expect("a key"));
         }
-        world.nodes.push(node.start().await.expect("the node starts"));
+        world.add(builder).await;
     }
-    for joined in join_all(world.nodes[1..].iter().map(|node| node.join(&["10.0.0.1:7946"]))).await {
-        joined.expect("the join succeeds");
-    }
-    world.all_see(12, secs(30)).await;
+    world.join_first().await;
+    world.all_see(NODES, secs(30)).await;
+
     for node in &world.nodes {
         node.set_ping_payload(vec![7; 512].into()).expect("within the size limit");
         node.set_meta(vec![7; 512].into()).await.expect("within the size limit");
     }
     // Wait for the membership gossip to finish, because it takes precedence over messages.
     sleep(secs(10)).await;
+
     let recorders = world.nodes.iter().map(listen).collect();
     (world, recorders)
 }
@@ -268,48 +294,82 @@ fn narrow_paths_carry_all_messages_and_no_packet_is_too_long() {
         (hashicorp(), false, ""),
         (hashicorp(), true, "shop"),
     ];
-    for (seed, (config, key, label)) in cases.into_iter().enumerate() {
-        let typed = config.wire == Wire::Native;
+    for (seed, (config, has_key, label)) in (0..).zip(cases) {
+        let wire = config.wire;
         paused(async {
-            let (world, recorders) = narrow(seed as u64, config, key, label).await;
-            let to = world.peer(0, 1);
-            for n in 0..20 {
-                to.cast_bytes(text(n)).expect("the queue has capacity");
-                world.nodes[2].send_to_address(addr(1), text(100 + n)).expect("the queue has capacity");
-                if typed {
-                    to.cast(&Note(text(200 + n))).expect("the queue has capacity");
-                }
-            }
-            let cast: Vec<_> =
-                (0..20).chain(100..120).chain((200..220).filter(|_| typed)).map(text).collect();
-            let all = |_: &World| cast.iter().all(|what| recorders[1].times(what) == 1);
-            let arrived = world.wait_until(secs(5), all).await;
-            assert!(arrived.is_some(), "case {seed}: {:?}", recorders[1].heard.borrow().len());
-
-            let spreads: Vec<_> = (0..20).map(|n| broadcast(&world.nodes[3], text(300 + n))).collect();
-            assert!(join_all(spreads).await.iter().all(Result::is_ok));
-            let all = |_: &World| {
-                let others = recorders.iter().enumerate().filter(|(i, _)| *i != 3);
-                others.clone().all(|(_, ear)| (300..320).all(|n| ear.times(&text(n)) > 0))
-            };
-            // With the HashiCorp wire format, members do not forward broadcasts.
-            assert!(!typed || world.wait_until(secs(5), all).await.is_some(), "case {seed}");
-
-            // Try many lengths, up to the maximum that fits into a packet.
-            let Err(SendError::TooLarge { max, .. }) = to.cast_bytes(vec![1; 5000].into()) else { panic!() };
-            for len in (700..max).step_by(50).chain([max]) {
-                let what = Bytes::from(vec![1; len]);
-                to.cast_bytes(what.clone()).expect("within the size limit");
-                world.nodes[2].send_to_address(addr(1), what.clone()).expect("within the size limit");
-                let twice = |_: &World| recorders[1].times(&what) == 2;
-                assert!(world.wait_until(secs(5), twice).await.is_some(), "case {seed}: {len} bytes");
-                let what = Bytes::from(vec![2; len]);
-                if typed {
-                    broadcast_to_all(&world, &recorders, 4, what, secs(5)).await;
-                }
-            }
-            assert_eq!(world.network.stats().too_large, 0, "case {seed}");
+            let (world, recorders) = narrow(seed, config, has_key, label).await;
+            let case = NarrowCase { seed, is_native: wire == Wire::Native, world, recorders };
+            case.check_casts().await;
+            case.check_broadcasts().await;
+            case.check_lengths_up_to_a_full_packet().await;
+            assert_eq!(case.world.network.stats().too_large, 0, "case {seed}");
         });
+    }
+}
+
+/// A cluster on a network with a small MTU.
+struct NarrowCase {
+    seed: u64,
+    /// Whether the native wire format is used. With the HashiCorp format, there are no typed messages, and
+    /// members do not forward broadcasts.
+    is_native: bool,
+    world: World,
+    recorders: Vec<Deliveries>,
+}
+
+impl NarrowCase {
+    async fn check_casts(&self) {
+        let Self { seed, world, recorders, .. } = self;
+        let peer = world.peer(0, 1);
+        let mut payloads = Vec::new();
+        for number in 0..20 {
+            peer.cast_bytes(text(number)).expect("the queue has capacity");
+            world.nodes[2].send_to_address(addr(1), text(100 + number)).expect("the queue has capacity");
+            payloads.extend([text(number), text(100 + number)]);
+            if self.is_native {
+                peer.cast(&Note(text(200 + number))).expect("the queue has capacity");
+                payloads.push(text(200 + number));
+            }
+        }
+
+        let has_each_once = |_: &World| payloads.iter().all(|payload| recorders[1].times(payload) == 1);
+        let arrived = world.wait_until(secs(5), has_each_once).await;
+        assert!(arrived.is_some(), "case {seed}: {:?}", recorders[1].by_payload.borrow().len());
+    }
+
+    async fn check_broadcasts(&self) {
+        const ORIGIN: usize = 3;
+
+        let Self { seed, world, recorders, .. } = self;
+        let payloads: Vec<_> = (300..320).map(text).collect();
+        let broadcasts = payloads.iter().map(|payload| broadcast(&world.nodes[ORIGIN], payload.clone()));
+        let results = join_all(broadcasts).await;
+        assert!(results.iter().all(Result::is_ok));
+
+        if self.is_native {
+            let has_all = |node: usize| payloads.iter().all(|payload| recorders[node].times(payload) > 0);
+            let have_all = |_: &World| (0..recorders.len()).filter(|node| *node != ORIGIN).all(has_all);
+            assert!(world.wait_until(secs(5), have_all).await.is_some(), "case {seed}");
+        }
+    }
+
+    async fn check_lengths_up_to_a_full_packet(&self) {
+        let Self { seed, world, recorders, .. } = self;
+        let peer = world.peer(0, 1);
+        let Err(SendError::TooLarge { max, .. }) = peer.cast_bytes(vec![1; 5000].into()) else { panic!() };
+
+        for len in (700..max).step_by(50).chain([max]) {
+            let payload = Bytes::from(vec![1; len]);
+            peer.cast_bytes(payload.clone()).expect("within the size limit");
+            world.nodes[2].send_to_address(addr(1), payload.clone()).expect("within the size limit");
+            let has_both = |_: &World| recorders[1].times(&payload) == 2;
+            assert!(world.wait_until(secs(5), has_both).await.is_some(), "case {seed}: {len} bytes");
+
+            if self.is_native {
+                let payload = Bytes::from(vec![2; len]);
+                broadcast_to_all(world, recorders, 4, payload, secs(5)).await;
+            }
+        }
     }
 }
 
@@ -321,53 +381,61 @@ fn long_broadcast_of_an_earlier_release_is_passed_on() {
         let origin = world.id(29);
         let said = UserBroadcast { origin, id: 1 << 40, kind: "".into(), bytes: bytes.clone() };
         world.network.forge(&packet("", &Said::User(said)), addr(29), addr(0)).expect("the call is accepted");
-        let all = |_: &World| recorders[..29].iter().all(|ear| ear.times(&bytes) == 1);
+        let all = |_: &World| recorders[..29].iter().all(|recorder| recorder.times(&bytes) == 1);
         assert!(world.wait_until(secs(5), all).await.is_some());
     });
 }
 
 /// The network of a host whose source address differs from its advertised address.
-struct TwoAddresses(MemoryNetwork, SocketAddr);
+struct TwoAddresses {
+    network: MemoryNetwork,
+    source_addr: SocketAddr,
+}
 
-/// The receiving and sending endpoints of a host with two addresses.
-struct Both {
-    reached: Arc<dyn Endpoint>,
-    speaks: Arc<dyn Endpoint>,
+/// The endpoints of a host with two addresses. Both receive datagrams.
+struct TwoEndpoints {
+    /// Accepts streams.
+    advertised: Arc<dyn Endpoint>,
+    /// Sends datagrams and dials.
+    source: Arc<dyn Endpoint>,
 }
 
 impl Network for TwoAddresses {
     fn bind(&self, addr: SocketAddr) -> Binding {
-        let (reached, speaks) = (self.0.bind(addr), self.0.bind(self.1));
+        let advertised = self.network.bind(addr);
+        let source = self.network.bind(self.source_addr);
         Box::pin(async move {
-            Ok(Arc::new(Both { reached: reached.await?, speaks: speaks.await? }) as Arc<dyn Endpoint>)
+            let endpoints = TwoEndpoints { advertised: advertised.await?, source: source.await? };
+            Ok(Arc::new(endpoints) as Arc<dyn Endpoint>)
         })
     }
 }
 
-impl Endpoint for Both {
+impl Endpoint for TwoEndpoints {
     fn local_addr(&self) -> SocketAddr {
-        self.reached.local_addr()
+        self.advertised.local_addr()
     }
 
     fn poll_readable(&self, cx: &mut Cx<'_>) -> Poll<io::Result<()>> {
-        let [one, other] = [&self.reached, &self.speaks].map(|endpoint| endpoint.poll_readable(cx));
-        if one.is_ready() { one } else { other }
+        let advertised = self.advertised.poll_readable(cx);
+        let source = self.source.poll_readable(cx);
+        if advertised.is_ready() { advertised } else { source }
     }
 
     fn try_recv(&self, buf: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-        self.reached.try_recv(buf).or_else(|_| self.speaks.try_recv(buf))
+        self.advertised.try_recv(buf).or_else(|_| self.source.try_recv(buf))
     }
 
     fn try_send(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
-        self.speaks.try_send(datagram, to)
+        self.source.try_send(datagram, to)
     }
 
     fn poll_accept(&self, cx: &mut Cx<'_>) -> Poll<io::Result<(Box<dyn Connection>, SocketAddr)>> {
-        self.reached.poll_accept(cx)
+        self.advertised.poll_accept(cx)
     }
 
     fn dial(&self, to: SocketAddr) -> Dialing {
-        self.speaks.dial(to)
+        self.source.dial(to)
     }
 }
 
@@ -379,7 +447,8 @@ fn member_that_sends_from_another_address_is_known_by_its_name() {
             for i in 0..4 {
                 let mut node = world.builder(i);
                 if i == 1 {
-                    node = node.network(TwoAddresses(world.network.clone(), addr(99)));
+                    node =
+                        node.network(TwoAddresses { network: world.network.clone(), source_addr: addr(99) });
                 }
                 if key {
                     node = node.key(Key::from_bytes(&[3; 32]).expect("a key"));
@@ -401,8 +470,8 @@ fn member_that_sends_from_another_address_is_known_by_its_name() {
             let all = |_: &World| (0..50).all(|n| recorders[0].times(&text(n)) == 1);
             assert!(world.wait_until(secs(5), all).await.is_some(), "encrypted: {key}");
             let id = world.id(1);
-            for ear in [&recorders[0], &recorders[2], &recorders[3]] {
-                assert!(ear.senders.borrow().iter().all(|from| *from == id));
+            for recorder in [&recorders[0], &recorders[2], &recorders[3]] {
+                assert!(recorder.senders.borrow().iter().all(|from| *from == id));
             }
         });
     }

@@ -53,16 +53,20 @@ fn assert_unrelated_requests_succeed(call: Call, size: usize, delay: Duration, p
             });
             node.serve(handler).unwrap().detach();
         }
-        let (chunk, request) = (Chunk(vec![0; size].into()), Unrelated(vec![0; 20_000].into()));
+
+        let request = Unrelated(vec![0; 20_000].into());
         let requests = join_all((0..20).map(async |number| {
             sleep(period * number).await;
             let peer = world.peer(0, if number % 2 == 0 { 1 } else { 4 });
             assert_eq!(peer.ask(&request, secs(1)).await, Ok(()), "beside {call:?} of {size} bytes");
             assert_eq!(peer.ask_wait(&request, secs(1)).await.unwrap().await, Ok(()), "beside {call:?}");
         }));
+
+        let chunk = Chunk(vec![0; size].into());
+        let transfers = join_all((1..=3).map(|to| transfer(world.peer(0, to), call, &chunk)));
         tokio::select! {
             biased;
-            _ = join_all((1..=3).map(|to| transfer(world.peer(0, to), call, &chunk))) => {}
+            _ = transfers => {}
             _ = requests => {}
         }
     });

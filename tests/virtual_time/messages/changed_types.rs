@@ -43,7 +43,8 @@ macro_rules! releases {
             const KEY: &'static str = "pay/1";
 
             fn merge(&mut self, other: Self) {
-                (self.from, self.to) = (self.from.max(other.from), self.to.max(other.to));
+                self.from = self.from.max(other.from);
+                self.to = self.to.max(other.to);
             }
         }
     )*};

@@ -1,8 +1,6 @@
 //! Request deadlines. A handler never starts a request after the caller's deadline, regardless of the cause
 //! of the delay, and the caller gets an accurate outcome.
 
-use std::cell::RefCell;
-use std::rc::Rc;
 use std::time::Duration;
 
 use actix::{Actor, ActorFutureExt, AsyncContext, AtomicResponse, Context, Handler, Message, WrapFuture};
@@ -18,9 +16,11 @@ use memberlist_tests::{World, addr, ms, paused, secs};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-/// A request that takes `takes` milliseconds. `HOW` selects the handler's response type.
+/// A request that takes `takes` milliseconds. `HOW` selects the handler's response type, and is one of the
+/// four constants below.
 #[derive(Message, Serialize, Deserialize, Clone)]
 #[rtype(result = "usize")]
 struct Job<const HOW: usize> {
@@ -38,15 +38,16 @@ impl<const HOW: usize> PeerMessage for Job<HOW> {
     const KIND: &'static str = ["at once/1", "atomic/1", "concurrent/1", "apart/1"][HOW];
 }
 
-/// The activity of the handlers.
-#[derive(Default)]
-struct Record {
-    /// The number and start time of each request.
-    begun: Vec<(usize, Instant)>,
+/// The moment at which a handler started a request.
+struct Start {
+    number: usize,
+    time: Instant,
 }
 
 #[derive(Clone, Default)]
-struct Worker(Rc<RefCell<Record>>);
+struct Worker {
+    starts: Records<Start>,
+}
 
 impl Actor for Worker {
     type Context = Context<Self>;
@@ -56,7 +57,7 @@ impl Worker {
     /// Records the start of a request, and returns the future that simulates its work.
     fn begin<const HOW: usize>(&self, job: &Job<HOW>) -> impl Future<Output = usize> + 'static {
         let Job { number, takes, .. } = *job;
-        self.0.borrow_mut().begun.push((number, Instant::now()));
+        self.starts.borrow_mut().push(Start { number, time: Instant::now() });
         async move {
             sleep(ms(takes)).await;
             number
@@ -65,12 +66,18 @@ impl Worker {
 
     /// Starts an actor for each response type.
     fn serve(&self, node: &Cluster) {
-        node.serve::<Job<IMMEDIATE>>(self.clone().start().recipient()).expect("the node is running").detach();
-        node.serve::<Job<ATOMIC>>(self.clone().start().recipient()).expect("the node is running").detach();
-        node.serve::<Job<CONCURRENT>>(self.clone().start().recipient())
-            .expect("the node is running")
-            .detach();
-        node.serve::<Job<DETACHED>>(self.clone().start().recipient()).expect("the node is running").detach();
+        self.serve_one::<IMMEDIATE>(node);
+        self.serve_one::<ATOMIC>(node);
+        self.serve_one::<CONCURRENT>(node);
+        self.serve_one::<DETACHED>(node);
+    }
+
+    fn serve_one<const HOW: usize>(&self, node: &Cluster)
+    where
+        Self: Actor<Context = Context<Self>> + Handler<Job<HOW>>,
+    {
+        let worker = self.clone().start();
+        node.serve::<Job<HOW>>(worker.recipient()).expect("the node is running").detach();
     }
 }
 
@@ -105,34 +112,42 @@ impl Handler<Job<DETACHED>> for Worker {
 }
 
 /// A request with its deadline and the caller's result.
-struct Asked {
+struct Outcome {
     number: usize,
-    until: Instant,
-    told: Result<usize, AskError>,
+    deadline: Instant,
+    result: Result<usize, AskError>,
 }
 
-async fn ask<const HOW: usize>(peer: &Peer, job: Job<HOW>, within: Duration) -> Asked {
-    let until = Instant::now() + within;
-    Asked { number: job.number, until, told: peer.ask(&job, within).await }
-}
-
-/// Describes up to five requests that started after their deadline, or whose result contradicts the handler's
-/// record.
-fn faults(all: &[Asked], record: &Record) -> Vec<String> {
-    let fault = |asked: &Asked| {
-        let begun: Vec<_> = record.begun.iter().filter(|(number, _)| *number == asked.number).collect();
-        if let Some((_, at)) = begun.iter().find(|(_, at)| *at > asked.until) {
-            return Some(format!("{} began {:?} late", asked.number, *at - asked.until));
+impl Outcome {
+    /// Returns a description if the request started after its deadline, or if its result contradicts the
+    /// number of its starts.
+    fn violation(&self, all_starts: &[Start]) -> Option<String> {
+        let Self { number, deadline, result } = self;
+        let starts: Vec<_> = all_starts.iter().filter(|start| start.number == *number).collect();
+        if let Some(late_start) = starts.iter().find(|start| start.time > *deadline) {
+            return Some(format!("{number} began {:?} late", late_start.time - *deadline));
         }
-        let fits = match (&asked.told, begun.len()) {
-            (Ok(number), 1) => *number == asked.number,
-            (Err(AskError::Timeout | AskError::NotSent(NotSent::Unknown(_))), 0 | 1)
-            | (Err(AskError::Send(_) | AskError::NotSent(NotSent::Never(_))), 0) => true,
-            _ => false,
+
+        let start_count = starts.len();
+        let is_accurate = match result {
+            Ok(response) => start_count == 1 && response == number,
+            Err(AskError::Timeout | AskError::NotSent(NotSent::Unknown(_))) => start_count <= 1,
+            Err(AskError::Send(_) | AskError::NotSent(NotSent::Never(_))) => start_count == 0,
+            Err(_) => false,
         };
-        (!fits).then(|| format!("{} began {} times: {:?}", asked.number, begun.len(), asked.told))
-    };
-    all.iter().filter_map(fault).take(5).collect()
+        if is_accurate { None } else { Some(format!("{number} began {start_count} times: {result:?}")) }
+    }
+}
+
+async fn ask<const HOW: usize>(peer: &Peer, job: Job<HOW>, timeout: Duration) -> Outcome {
+    let deadline = Instant::now() + timeout;
+    let result = peer.ask(&job, timeout).await;
+    Outcome { number: job.number, deadline, result }
+}
+
+/// Describes the first five violations.
+fn violations(outcomes: &[Outcome], starts: &[Start]) -> Vec<String> {
+    outcomes.iter().filter_map(|outcome| outcome.violation(starts)).take(5).collect()
 }
 
 #[test]
@@ -142,12 +157,12 @@ fn payments_never_begin_after_their_payer_has_stopped_waiting() {
         worker.serve(&world.nodes[0]);
         let peer = world.nodes[1].peers()[0].clone();
         let pay = |number| ask(&peer, Job::<ATOMIC> { number, takes: 300, body: Bytes::new() }, ms(400));
-        let asked = join_all((1..=6).map(pay)).await;
+        let outcomes = join_all((1..=6).map(pay)).await;
         sleep(secs(3)).await;
-        let record = worker.0.borrow();
-        assert_eq!(faults(&asked, &record), [""; 0]);
-        assert_eq!(record.begun.len(), 2, "the second request starts before its deadline");
-        assert_eq!(asked.iter().filter(|asked| asked.told.is_ok()).count(), 1);
+        let starts = worker.starts.borrow();
+        assert_eq!(violations(&outcomes, &starts), [""; 0]);
+        assert_eq!(starts.len(), 2, "the second request starts before its deadline");
+        assert_eq!(outcomes.iter().filter(|outcome| outcome.result.is_ok()).count(), 1);
         let dropped = world.nodes[0].metrics().dropped["expired"];
         assert_eq!(dropped, 5, "four requests expire before they start, and one finishes late");
     });
@@ -155,18 +170,65 @@ fn payments_never_begin_after_their_payer_has_stopped_waiting() {
 
 /// Cuts the network, breaks its streams or pauses a node for up to 6 s.
 async fn inject_fault(world: &World, rng: &mut Xoshiro256PlusPlus) {
-    let both = [(addr(0), addr(1)), (addr(1), addr(0))];
-    let span = ms(rng.random_range(1..6000));
+    let network = &world.network;
+    let duration = ms(rng.random_range(1..6000));
     match rng.random_range(0..5) {
-        0 => world.network.pause(addr(rng.random_range(0..2))),
-        1 => world.network.reset_streams(addr(0), addr(1)),
-        2 => world.network.cut(both[0].0, both[0].1),
-        3 => world.network.cut(both[1].0, both[1].1),
-        _ => both.iter().for_each(|(from, to)| world.network.cut(*from, *to)),
+        0 => {
+            let node = rng.random_range(0..2);
+            network.pause(addr(node));
+        }
+        1 => network.reset_streams(addr(0), addr(1)),
+        2 => network.cut(addr(0), addr(1)),
+        3 => network.cut(addr(1), addr(0)),
+        _ => {
+            network.cut(addr(0), addr(1));
+            network.cut(addr(1), addr(0));
+        }
     }
-    sleep(span).await;
-    both.iter().for_each(|(from, to)| world.network.heal_link(*from, *to));
-    (0..2).for_each(|i| world.network.resume(addr(i)));
+    sleep(duration).await;
+
+    network.heal_link(addr(0), addr(1));
+    network.heal_link(addr(1), addr(0));
+    network.resume(addr(0));
+    network.resume(addr(1));
+}
+
+/// Sends random requests to one peer.
+struct Caller {
+    peer: Peer,
+    /// A handler needs less than this many milliseconds for a request.
+    max_work: u64,
+    requests: Vec<JoinHandle<Outcome>>,
+}
+
+impl Caller {
+    /// Sends a burst of requests that have the same response type.
+    fn send_burst(&mut self, rng: &mut Xoshiro256PlusPlus) {
+        let response_type = rng.random_range(0..4);
+        let max_count = [4, 100, 300][rng.random_range(0..3)];
+        let count = rng.random_range(1..max_count);
+        for _ in 0..count {
+            match response_type {
+                IMMEDIATE => self.send::<IMMEDIATE>(rng),
+                ATOMIC => self.send::<ATOMIC>(rng),
+                CONCURRENT => self.send::<CONCURRENT>(rng),
+                _ => self.send::<DETACHED>(rng),
+            }
+        }
+    }
+
+    fn send<const HOW: usize>(&mut self, rng: &mut Xoshiro256PlusPlus) {
+        let takes = rng.random_range(0..self.max_work);
+        let timeout = ms(rng.random_range(1..3000));
+        let is_large = rng.random_range(0..40) == 0;
+        let size = if is_large { 100_000 } else { rng.random_range(0..100) };
+        let job = Job::<HOW> { number: self.requests.len() + 1, takes, body: Bytes::from(vec![0; size]) };
+
+        // Spawn each request so that it is queued immediately.
+        let peer = self.peer.clone();
+        let request = spawn(async move { ask(&peer, job, timeout).await });
+        self.requests.push(request);
+    }
 }
 
 /// Sends requests of all kinds during random network faults. Returns the number of answered requests.
@@ -175,52 +237,35 @@ async fn campaign(seed: u64) -> Result<usize, String> {
     let world = World::cluster(seed, Config::lan(), 2).await;
     let worker = Worker::default();
     worker.serve(&world.nodes[1]);
-    let slowest = [2, 50, 400][rng.random_range(0..3)];
-    let latency = ms(1)..ms(slowest);
-    world.network.set_default(Link { latency, ..Link::default() });
+    let max_latency = ms([2, 50, 400][rng.random_range(0..3)]);
+    world.network.set_default(Link { latency: ms(1)..max_latency, ..Link::default() });
+
     // In one of four runs, the node sends the requests to itself.
     let peer = match rng.random_range(0..4) {
         0 => world.nodes[1].loopback(),
         _ => world.nodes[0].peers()[0].clone(),
     };
-    let (mut asks, mut number) = (Vec::new(), 0);
-    let longest = [20, 400, 5000][rng.random_range(0..3)];
-    for _ in 0..rng.random_range(1..12) {
-        let how = rng.random_range(0..4);
-        let most = [4, 100, 300][rng.random_range(0..3)];
-        for _ in 0..rng.random_range(1..most) {
-            number += 1;
-            let (takes, within) = (rng.random_range(0..longest), ms(rng.random_range(1..3000)));
-            let large = rng.random_range(0..40) == 0;
-            let body = Bytes::from(vec![0; if large { 100_000 } else { rng.random_range(0..100) }]);
-            let peer = peer.clone();
-            // Spawn each request so that it is queued immediately.
-            macro_rules! ask_for {
-                ($how:ident) => {
-                    spawn(async move { ask(&peer, Job::<$how> { number, takes, body }, within).await })
-                };
-            }
-            asks.push(match how {
-                IMMEDIATE => ask_for!(IMMEDIATE),
-                ATOMIC => ask_for!(ATOMIC),
-                CONCURRENT => ask_for!(CONCURRENT),
-                _ => ask_for!(DETACHED),
-            });
-        }
+    let max_work = [20, 400, 5000][rng.random_range(0..3)];
+    let mut caller = Caller { peer, max_work, requests: Vec::new() };
+
+    let burst_count = rng.random_range(1..12);
+    for _ in 0..burst_count {
+        caller.send_burst(&mut rng);
         match rng.random_range(0..3) {
             0 => inject_fault(&world, &mut rng).await,
             _ => sleep(ms(rng.random_range(0..1000))).await,
         }
     }
-    let asked: Vec<_> = join_all(asks).await.into_iter().map(|asked| asked.expect("no panic")).collect();
+    let task_results = join_all(caller.requests).await;
+    let outcomes: Vec<_> = task_results.into_iter().map(|result| result.expect("no panic")).collect();
+
     // Allow time for running requests to finish, and for queued requests to start incorrectly.
     sleep(secs(60)).await;
-    let record = worker.0.borrow();
-    let faults = faults(&asked, &record);
-    if !faults.is_empty() {
-        return Err(format!("{faults:?}"));
+    let violations = violations(&outcomes, &worker.starts.borrow());
+    if !violations.is_empty() {
+        return Err(format!("{violations:?}"));
     }
-    Ok(asked.iter().filter(|asked| asked.told.is_ok()).count())
+    Ok(outcomes.iter().filter(|outcome| outcome.result.is_ok()).count())
 }
 
 #[test]
@@ -234,9 +279,9 @@ type Seen = (NodeId, Option<std::time::Instant>);
 
 /// Starts a handler that records the sender and deadline of each request.
 fn record_deadlines(seen: Records<Seen>) -> actix::Recipient<Request<Job<IMMEDIATE>>> {
-    let recorder = Recorder::spawn(move |m: Request<Job<IMMEDIATE>>| {
-        seen.borrow_mut().push((m.from, m.deadline));
-        m.msg.number
+    let recorder = Recorder::spawn(move |request: Request<Job<IMMEDIATE>>| {
+        seen.borrow_mut().push((request.from, request.deadline));
+        request.msg.number
     });
     recorder.recipient()
 }

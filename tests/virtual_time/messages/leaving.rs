@@ -40,7 +40,9 @@ fn worker() -> Recipient<Work> {
 /// Runs a test with two nodes that serve [`Work`]. The tests let node 1 leave.
 fn with_workers(test: impl AsyncFnOnce(World)) {
     with_cluster(1, Config::lan(), 2, async |world| {
-        world.nodes.iter().for_each(|node| node.serve(worker()).unwrap().detach());
+        for node in &world.nodes {
+            node.serve(worker()).unwrap().detach();
+        }
         test(world).await;
     });
 }

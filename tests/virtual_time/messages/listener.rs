@@ -20,9 +20,9 @@ pub(super) fn listen(node: &Cluster) -> Records<UserBytes> {
 
 /// Records the byte messages that a node receives, sleeping for `pause` after each.
 pub(super) fn listen_slowly(node: &Cluster, pause: Duration) -> Records<UserBytes> {
-    let (heard, recorder) = record_slowly(pause);
+    let (received, recorder) = record_slowly(pause);
     node.serve_bytes(recorder.recipient()).expect("the node is running").detach();
-    heard
+    received
 }
 
 /// Broadcasts bytes. Panics if the node rejects the broadcast.
@@ -30,12 +30,13 @@ pub(super) fn broadcast(node: &Cluster, bytes: impl Into<Bytes>) -> BroadcastSen
     node.broadcast_bytes(Broadcast::new(bytes)).expect("the queue has capacity")
 }
 
-/// Waits until `n` messages have been received.
-pub(super) async fn until(heard: &Records<UserBytes>, n: usize) {
-    let enough = async {
-        while heard.borrow().len() < n {
+/// Waits until `count` messages have been received. Panics after [`TIMEOUT`].
+pub(super) async fn until(received: &Records<UserBytes>, count: usize) {
+    let arrival = async {
+        while received.borrow().len() < count {
             sleep(ms(1)).await;
         }
     };
-    timeout(TIMEOUT, enough).await.unwrap_or_else(|_| panic!("{} of {n}", heard.borrow().len()));
+    let result = timeout(TIMEOUT, arrival).await;
+    assert!(result.is_ok(), "{} of {count}", received.borrow().len());
 }

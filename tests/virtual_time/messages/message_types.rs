@@ -17,20 +17,23 @@ const TIMEOUT: Duration = secs(10);
 
 /// Counts handled messages of all types.
 #[derive(Clone, Default)]
-struct Bank(Arc<AtomicUsize>);
+struct Bank {
+    handled: Arc<AtomicUsize>,
+}
 
 impl Actor for Bank {
     type Context = Context<Self>;
 }
 
 impl Bank {
+    /// Starts a bank, and returns its counter and its address.
     fn open() -> (Arc<AtomicUsize>, Addr<Self>) {
         let bank = Self::default();
-        (bank.0.clone(), bank.start())
+        (bank.handled.clone(), bank.start())
     }
 }
 
-/// Defines message types that `Bank` handles.
+/// Defines message types that `Bank` handles. Each row has the form `Name "KIND" { fields } -> Result;`.
 macro_rules! messages {
     ($($name:ident $kind:literal $fields:tt -> $result:ty;)*) => {
         $(
@@ -48,7 +51,7 @@ macro_rules! messages {
             impl Handler<$name> for Bank {
                 type Result = $result;
                 fn handle(&mut self, _: $name, _: &mut Context<Self>) -> Self::Result {
-                    self.0.fetch_add(1, Relaxed);
+                    self.handled.fetch_add(1, Relaxed);
                     Default::default()
                 }
             }
@@ -68,8 +71,9 @@ messages! {
     Flag "text/1" { flag: bool } -> ();
 }
 
-async fn answer<M: PeerMessage>(node: &Cluster, msg: &M) -> Result<M::Result, AskError> {
-    node.peers()[0].ask(msg, TIMEOUT).await
+/// Sends a request from a node to its only peer.
+async fn ask_peer<M: PeerMessage>(node: &Cluster, request: &M) -> Result<M::Result, AskError> {
+    node.peers()[0].ask(request, TIMEOUT).await
 }
 
 #[test]
@@ -98,7 +102,7 @@ fn first_of_two_types_with_one_kind_stays_until_its_actor_is_gone() {
         let ((paid, pay), (others, bonus)) = (Bank::open(), Bank::open());
         let serving = node.serve::<Pay>(pay.recipient()).unwrap();
         node.serve::<Bonus>(bonus.clone().recipient()).unwrap().detach();
-        answer(peer, &Pay::default()).await.unwrap();
+        ask_peer(peer, &Pay::default()).await.unwrap();
         assert_eq!((paid.load(Relaxed), others.load(Relaxed)), (1, 0));
         let said = log.with("another type is already served under this KIND");
         assert_eq!(said.len(), 1, "{said:?}");
@@ -106,7 +110,7 @@ fn first_of_two_types_with_one_kind_stays_until_its_actor_is_gone() {
         assert!(["::Pay\"", "::Bonus\"", "bank/1"].iter().all(|name| fields.contains(name)), "{fields}");
         // A renamed copy counts as the same type, so its actor replaces the previous handler.
         node.serve::<Payment>(bonus.clone().recipient()).unwrap().detach();
-        answer(peer, &Pay::default()).await.unwrap();
+        ask_peer(peer, &Pay::default()).await.unwrap();
         assert_eq!((paid.load(Relaxed), others.load(Relaxed)), (1, 1));
         drop(serving);
         // Once no actor serves the first type, a different type can use the KIND.
@@ -114,7 +118,7 @@ fn first_of_two_types_with_one_kind_stays_until_its_actor_is_gone() {
         drop(node.serve::<Pay>(last.recipient()).unwrap());
         sleep(secs(1)).await;
         node.serve::<Bonus>(bonus.recipient()).unwrap().detach();
-        answer(peer, &Bonus::default()).await.unwrap();
+        ask_peer(peer, &Bonus::default()).await.unwrap();
         assert_eq!(others.load(Relaxed), 2);
         assert_eq!(log.with("another type is already served under this KIND").len(), 1);
     });
@@ -153,8 +157,11 @@ enum Verdict {
 }
 use Verdict::{Refused, Taken};
 
-/// Defines test cases. Each row gives the sent type, the served type and the expected result. All values are
-/// zero, so that many types could decode them.
+/// Defines test cases. Each row becomes a module with the types `Sent` and `Served`, and has this form:
+///
+/// `module "KIND": { sent fields } -> Result => { served fields } -> Result: expected verdict;`
+///
+/// All values are zero, so that many types could decode them.
 macro_rules! pairs {
     ($($pair:ident $kind:literal: $sent:tt -> $result:ty => $served:tt -> $other:ty: $verdict:expr;)*) => {
         $(
@@ -168,19 +175,21 @@ macro_rules! pairs {
         )*
 
         /// Sends each row's `Sent` type to a node that serves its `Served` type.
-        async fn each_pair(sender: &Cluster, server: &Cluster, expected: impl Fn(Verdict) -> Verdict) {
+        async fn check_each_pair(sender: &Cluster, server: &Cluster) {
             $({
                 let (handled, bank) = Bank::open();
                 server.serve::<$pair::Served>(bank.recipient()).unwrap().detach();
+
                 let sent = sender.peers()[0].send(&$pair::Sent::default()).unwrap().await;
-                let verdict = match sent {
-                    Ok(()) => Taken,
-                    Err(NotSent::Never(Cause::Undecodable)) => Refused,
+                let (verdict, expected_calls) = match sent {
+                    Ok(()) => (Taken, 1),
+                    Err(NotSent::Never(Cause::Undecodable)) => (Refused, 0),
                     Err(other) => panic!("{}: {other}", $kind),
                 };
                 sleep(ms(10)).await;
-                assert_eq!(verdict, expected($verdict), "{}", $kind);
-                assert_eq!(handled.load(Relaxed), usize::from(verdict == Taken), "{}", $kind);
+
+                assert_eq!(verdict, $verdict, "{}", $kind);
+                assert_eq!(handled.load(Relaxed), expected_calls, "{}", $kind);
             })*
         }
     };
@@ -240,7 +249,7 @@ pairs! {
 #[test]
 fn schemas_refuse_types_that_would_be_misread_and_accept_the_others() {
     with_cluster(4, Config::lan(), 2, async |world| {
-        each_pair(&world.nodes[0], &world.nodes[1], |verdict| verdict).await;
+        check_each_pair(&world.nodes[0], &world.nodes[1]).await;
         assert_eq!(world.nodes[1].metrics().links_open, 1, "type mismatches must not break the link");
     });
 }
@@ -264,7 +273,7 @@ fn request_with_an_unreadable_result_is_refused_before_it_is_handled() {
         let (handled, bank) = Bank::open();
         world.nodes[1].serve::<result::Served>(bank.recipient()).unwrap().detach();
         let refused = Err(AskError::NotSent(NotSent::Never(Cause::Undecodable)));
-        assert_eq!(answer(&world.nodes[0], &result::Sent::default()).await, refused);
+        assert_eq!(ask_peer(&world.nodes[0], &result::Sent::default()).await, refused);
         assert_eq!(handled.load(Relaxed), 0);
     });
 }
@@ -277,7 +286,7 @@ fn type_mismatch_is_logged_once_on_both_sides_with_types_and_field() {
         world.nodes[1].serve::<Bonus>(bank.recipient()).unwrap().detach();
         for _ in 0..3 {
             let refused = Err(AskError::NotSent(NotSent::Never(Cause::Undecodable)));
-            assert_eq!(answer(&world.nodes[0], &Pay { from: 1, to: 2, amount: 3 }).await, refused);
+            assert_eq!(ask_peer(&world.nodes[0], &Pay { from: 1, to: 2, amount: 3 }).await, refused);
             // The link closes, and the next message opens another connection.
             sleep(secs(90)).await;
         }

@@ -28,7 +28,9 @@ impl Session {
 }
 
 fn send(recipient: &Recipient<Item>, count: usize) {
-    (0..count).for_each(|number| recipient.do_send(Item(number)));
+    for number in 0..count {
+        recipient.do_send(Item(number));
+    }
 }
 
 fn undelivered(world: &World) -> u64 {

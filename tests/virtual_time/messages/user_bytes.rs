@@ -127,6 +127,7 @@ fn undelivered_messages_report_the_reason() {
         assert!(refusing.member().is_none());
         assert!(world.nodes[0].metrics().dropped["undelivered"] >= 2);
 
+        // A shutdown ends the messages that are still waiting.
         let waiting = to.send_bytes(text(3)).expect("the message is accepted");
         world.nodes[0].shutdown().await;
         let outcome = timeout(TIMEOUT, waiting).await.expect("no timeout");
