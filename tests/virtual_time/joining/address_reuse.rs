@@ -37,14 +37,16 @@ enum Discovery {
 
 /// Starts a cluster of three. The DNS name "db" resolves to nodes 1 and 2, and node 0 joins through that
 /// name.
-async fn three(seed: u64, told: Discovery) -> (World, Names) {
+async fn three(seed: u64, discovery: Discovery) -> (World, Names) {
     // Only an isolated node queries its seed source again, so the first result stays in use.
     let config = Config { discover_interval: Duration::ZERO, ..Config::lan() };
-    let (mut world, names) = (World::new(seed, config).unrecorded(), Names::default());
+    let mut world = World::new(seed, config).unrecorded();
+    let names = Names::default();
     names.set("db", [1, 2].map(addr));
+
     let builder = world.builder(0).resolver(names.clone());
     let others = [started(&world, 1, "n001", None).await, started(&world, 2, "n002", Some(1)).await];
-    let node = match told {
+    let node = match discovery {
         Discovery::ByApplication => {
             let node = builder.start().await.expect("a node starts");
             node.join(&["db"]).await.expect("the seeds answer");
@@ -53,6 +55,7 @@ async fn three(seed: u64, told: Discovery) -> (World, Names) {
         Discovery::BySource => builder.seeds(FromDns::new("db")).start().await.expect("a node starts"),
     };
     assert_eq!(node.ready(Until::Members(3), MINUTE).await, Ok(true));
+
     world.nodes.push(node);
     world.nodes.extend(others);
     (world, names)
@@ -60,9 +63,9 @@ async fn three(seed: u64, told: Discovery) -> (World, Names) {
 
 #[test]
 fn former_address_of_a_dns_name_is_not_joined_again() {
-    for told in [Discovery::ByApplication, Discovery::BySource] {
+    for discovery in [Discovery::ByApplication, Discovery::BySource] {
         paused(async move {
-            let (world, db) = three(1, told).await;
+            let (world, db) = three(1, discovery).await;
             world.kill(2).await;
             db.set("db", [addr(1)]);
             let dead = |world: &World| world.all_hold([0, 1], 2, MemberState::Dead);
@@ -70,10 +73,10 @@ fn former_address_of_a_dns_name_is_not_joined_again() {
             let strangers = [started(&world, 2, "x0", None).await, started(&world, 12, "x1", Some(2)).await];
             sleep(10 * MINUTE).await;
             for node in &world.nodes[..2] {
-                assert_eq!(names(node), ["n000", "n001"], "{told:?}");
+                assert_eq!(names(node), ["n000", "n001"], "{discovery:?}");
             }
             for node in &strangers {
-                assert_eq!(names(node), ["x0", "x1"], "{told:?}");
+                assert_eq!(names(node), ["x0", "x1"], "{discovery:?}");
             }
         });
     }
@@ -81,13 +84,13 @@ fn former_address_of_a_dns_name_is_not_joined_again() {
 
 #[test]
 fn cluster_with_all_new_names_and_addresses_is_found_by_its_dns_name() {
-    for (told, places) in [
+    for (discovery, places) in [
         (Discovery::ByApplication, [11, 12]),
         (Discovery::BySource, [11, 12]),
         (Discovery::ByApplication, [1, 2]),
     ] {
         paused(async move {
-            let (world, db) = three(2, told).await;
+            let (world, db) = three(2, discovery).await;
             world.kill(1).await;
             world.kill(2).await;
             let alone = |world: &World| world.nodes[0].view().alive_count() == 1;
@@ -100,7 +103,7 @@ fn cluster_with_all_new_names_and_addresses_is_found_by_its_dns_name() {
                 [started(&world, one, "m1", None).await, started(&world, other, "m2", Some(one)).await];
             db.set("db", places.map(addr));
             let found = |world: &World| names(&world.nodes[0]) == ["m1", "m2", "n000"];
-            assert!(world.wait_until(2 * MINUTE, found).await.is_some(), "{told:?} {places:?}");
+            assert!(world.wait_until(2 * MINUTE, found).await.is_some(), "{discovery:?} {places:?}");
             drop(others);
         });
     }
@@ -108,7 +111,8 @@ fn cluster_with_all_new_names_and_addresses_is_found_by_its_dns_name() {
 
 /// Starts and kills a cluster of three. Returns the world and the rejoin file of node 0.
 async fn killed(seed: u64, config: Config) -> (World, MemoryStore) {
-    let (mut world, store) = (World::new(seed, config).unrecorded(), MemoryStore::new());
+    let mut world = World::new(seed, config).unrecorded();
+    let store = MemoryStore::new();
     world.add(world.builder(0).memory_store(&store)).await;
     world.start(2).await;
     world.meet().await;

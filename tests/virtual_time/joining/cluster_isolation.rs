@@ -55,63 +55,76 @@ fn two_clusters_never_merge_even_when_addresses_are_reused() {
     for (seed, [ours, theirs]) in (1..).zip(CREDENTIALS) {
         paused(async move {
             let mut world = World::new(seed, Config { push_pull_interval: secs(5), ..Config::lan() });
-            for i in 0..NODES {
-                let node = node(&world, i, &format!("n{i:03}"), addr(i), ours).await;
-                world.nodes.push(node);
-            }
-            let all =
-                |n: usize| move |w: &World| w.nodes[..n].iter().all(|node| node.view().alive_count() == n);
-            world.wait_until(secs(60), all(NODES)).await.expect("the first cluster forms");
+            start_first_cluster(&mut world, ours).await;
+            let second_cluster = start_second_cluster(&world, theirs).await;
 
-            let mut others = Vec::new();
-            for i in 0..NODES - TAKEN.len() {
-                others.push(node(&world, 10 + i, &format!("m{i:03}"), addr(10 + i), theirs).await);
-            }
-            for i in TAKEN {
-                world.nodes[i].shutdown().await;
-                // One node takes over the name as well.
-                let name = if i == TAKEN[0] { format!("n{i:03}") } else { format!("m{i:03}") };
-                others.push(node(&world, 10 + i, &name, addr(i), theirs).await);
-            }
-            let formed = |_: &World| others.iter().all(|node| node.view().alive_count() == NODES);
-            world.wait_until(secs(60), formed).await.expect("the second cluster forms");
-            let dead = |w: &World| TAKEN.iter().all(|i| w.all_hold(0..3, *i, MemberState::Dead));
-            world
-                .wait_until(secs(60), dead)
-                .await
-                .expect("the first cluster declares the killed members dead");
+            let are_killed_members_dead =
+                |world: &World| TAKEN.iter().all(|i| world.all_hold(0..3, *i, MemberState::Dead));
+            let detected = world.wait_until(secs(60), are_killed_members_dead).await;
+            detected.expect("the first cluster declares the killed members dead");
+
             for _ in 0..60 {
                 sleep(secs(5)).await;
-                assert!(dead(&world), "{ours:?} {theirs:?}");
+                assert!(are_killed_members_dead(&world), "{ours:?} {theirs:?}");
                 for node in &world.nodes[..3] {
                     assert_eq!(node.view().alive_count(), 3);
                     assert_eq!(names(node), ["n000", "n001", "n002", "n003", "n004"]);
                 }
-                for node in &others {
+                for node in &second_cluster {
                     assert_eq!(node.view().alive_count(), NODES);
                     assert_eq!(names(node), ["m000", "m001", "m002", "m004", "n003"]);
                 }
             }
+
             // Confirm that the clusters did receive each other's packets.
-            let (reason, refusal) = match ours.label == theirs.label {
-                true => ("sealed", Refusal::Key),
-                false => ("label", Refusal::Label),
-            };
-            let met: u64 = world.nodes[..3].iter().map(|node| node.metrics().dropped[reason]).sum();
-            assert!(met > 10, "{reason}: {met}");
-            assert!(world.nodes[0].peer(&others[0].view().local().id.clone()).is_none());
-            let why = world.nodes[0]
-                .join(&[&addr(TAKEN[0]).to_string()])
-                .await
-                .expect_err("the seed belongs to another cluster");
-            assert_eq!(why, JoinError::Refused(refusal));
-            let sent = world.nodes[0].send_to_address(addr(TAKEN[0]), Bytes::from_static(b"x"));
+            let (reason, refusal) =
+                if ours.label == theirs.label { ("sealed", Refusal::Key) } else { ("label", Refusal::Label) };
+            let dropped: u64 = world.nodes[..3].iter().map(|node| node.metrics().dropped[reason]).sum();
+            assert!(dropped > 10, "{reason}: {dropped}");
+
+            // The application cannot reach the second cluster as a peer or through a join.
+            let node = &world.nodes[0];
+            assert!(node.peer(&second_cluster[0].view().local().id).is_none());
+            let taken_addr = addr(TAKEN[0]);
+            let joined = node.join(&[&taken_addr.to_string()]).await;
+            assert_eq!(joined.expect_err("the seed belongs to another cluster"), JoinError::Refused(refusal));
+
+            let sent = node.send_to_address(taken_addr, Bytes::from_static(b"x"));
             assert!(
                 !matches!(sent, Err(SendError::Gone)),
                 "sending to an address does not require membership"
             );
         });
     }
+}
+
+async fn start_first_cluster(world: &mut World, credentials: Credentials) {
+    for i in 0..NODES {
+        let node = node(world, i, &format!("n{i:03}"), addr(i), credentials).await;
+        world.nodes.push(node);
+    }
+    world.wait_until(secs(60), |world| has_formed(&world.nodes)).await.expect("the first cluster forms");
+}
+
+/// Kills the [`TAKEN`] members of the first cluster, and starts a second cluster that reuses their addresses.
+async fn start_second_cluster(world: &World, credentials: Credentials) -> Vec<Cluster> {
+    let mut nodes = Vec::new();
+    for i in 0..NODES - TAKEN.len() {
+        nodes.push(node(world, 10 + i, &format!("m{i:03}"), addr(10 + i), credentials).await);
+    }
+    for i in TAKEN {
+        world.nodes[i].shutdown().await;
+        // One node takes over the name as well.
+        let name = if i == TAKEN[0] { format!("n{i:03}") } else { format!("m{i:03}") };
+        nodes.push(node(world, 10 + i, &name, addr(i), credentials).await);
+    }
+
+    world.wait_until(secs(60), |_| has_formed(&nodes)).await.expect("the second cluster forms");
+    nodes
+}
+
+fn has_formed(cluster: &[Cluster]) -> bool {
+    cluster.iter().all(|node| node.view().alive_count() == NODES)
 }
 
 /// Proxies streams from `at` to `to`, replacing the first label with the second.

@@ -29,98 +29,108 @@ enum Discovery {
 /// A cluster whose nodes can be restarted.
 struct Fleet {
     world: World,
+    /// The rejoin file of each node.
     stores: Vec<MemoryStore>,
     /// The address index of each node.
     places: Vec<usize>,
-    told: Discovery,
-    starts: u64,
+    discovery: Discovery,
+    /// The RNG seed of the node that was started last.
+    last_rng_seed: u64,
 }
 
 impl Fleet {
-    async fn new(seed: u64, n: usize, told: Discovery) -> Self {
-        let world = World::new(seed, Config::lan());
-        let stores = (0..n).map(|_| MemoryStore::new()).collect();
+    /// Forms a cluster through seeds. `discovery` applies to the restarts.
+    async fn new(seed: u64, size: usize, discovery: Discovery) -> Self {
         let mut fleet = Self {
-            world,
-            stores,
-            places: (0..n).collect(),
-            told: Discovery::Seeds,
-            starts: seed * 1_000_000,
+            world: World::new(seed, Config::lan()),
+            stores: (0..size).map(|_| MemoryStore::new()).collect(),
+            places: (0..size).collect(),
+            discovery: Discovery::Seeds,
+            last_rng_seed: seed * 1_000_000,
         };
-        for i in 0..n {
-            let node = fleet.builder(i).memory_store(&fleet.stores[i]).start().await.expect("a node starts");
-            fleet.world.nodes.push(node);
+        for node in 0..size {
+            let builder = fleet.builder(node).memory_store(&fleet.stores[node]);
+            fleet.world.add(builder).await;
         }
-        assert!(fleet.agreement(secs(60)).await.is_some(), "{}", fleet.disagreement());
-        fleet.told = told;
+        assert!(fleet.wait_for_agreement(secs(60)).await.is_some(), "{}", fleet.disagreement());
+
+        fleet.discovery = discovery;
         // Wait until the rejoin files are written and the push/pulls after the joins have finished.
         sleep(secs(30)).await;
         fleet
     }
 
-    /// Returns a builder for node `i` at its current address, with a fresh RNG seed.
-    fn builder(&mut self, i: usize) -> ClusterBuilder {
-        self.starts += 1;
-        let builder = self.world.builder(i).bind(addr(self.places[i])).rng_seed(self.starts);
-        match self.told {
-            Discovery::File => builder.memory_store(&self.stores[i]),
+    /// Returns a builder for a node at its current address, with a fresh RNG seed.
+    fn builder(&mut self, node: usize) -> ClusterBuilder {
+        self.last_rng_seed += 1;
+        let builder = self.world.builder(node).bind(self.addr(node)).rng_seed(self.last_rng_seed);
+        match self.discovery {
+            Discovery::File => builder.memory_store(&self.stores[node]),
             // All nodes have the same seeds, including the seeds themselves.
-            Discovery::Seeds => builder.seeds([0, 1, 2].map(|seed| addr(self.places[seed]).to_string())),
+            Discovery::Seeds => builder.seeds([0, 1, 2].map(|seed| self.addr(seed).to_string())),
         }
     }
 
-    /// Crashes the given nodes and restarts them after `gap`, with their rejoin files as of the crash.
-    async fn restart(&mut self, who: &[usize], places: impl Fn(usize) -> usize, gap: Duration) {
-        let files: Vec<_> = who.iter().map(|i| self.stores[*i].record()).collect();
+    fn addr(&self, node: usize) -> SocketAddr {
+        addr(self.places[node])
+    }
+
+    /// Crashes the given nodes and restarts them after `downtime`, with their rejoin files as of the crash.
+    /// `new_place` returns a node's next address index.
+    async fn restart(&mut self, nodes: &[usize], new_place: impl Fn(usize) -> usize, downtime: Duration) {
+        let files: Vec<_> = nodes.iter().map(|&node| self.stores[node].record()).collect();
         assert!(files.iter().all(Option::is_some));
-        join_all(who.iter().map(|i| self.world.kill(*i))).await;
-        sleep(gap).await;
-        for (i, file) in who.iter().zip(files) {
-            self.stores[*i].put(file);
-            self.places[*i] = places(*i);
+        join_all(nodes.iter().map(|&node| self.world.kill(node))).await;
+        sleep(downtime).await;
+
+        for (&node, file) in nodes.iter().zip(files) {
+            self.stores[node].put(file);
+            self.places[node] = new_place(node);
         }
-        for i in who {
-            self.world.nodes[*i] = self.builder(*i).start().await.expect("a node starts");
+        for &node in nodes {
+            self.world.nodes[node] = self.builder(node).start().await.expect("a node starts");
         }
     }
 
-    /// Returns the running instances with their address indices.
-    fn all(&self) -> BTreeMap<NodeId, usize> {
-        let local = |node: &Cluster| node.view().local().id.clone();
-        self.world.nodes.iter().map(local).zip(self.places.iter().copied()).collect()
+    /// Returns the running instances with their addresses.
+    fn instances(&self) -> BTreeMap<NodeId, SocketAddr> {
+        (0..self.world.nodes.len()).map(|node| (self.world.id(node), self.addr(node))).collect()
     }
 
     /// Returns all errors in the nodes' views: wrong member counts, and members that are not alive or have
     /// the wrong address.
     fn view_errors(&self) -> Vec<String> {
-        let all = self.all();
-        let mut view_errors = Vec::new();
+        let instances = self.instances();
+        let mut errors = Vec::new();
         for node in &self.world.nodes {
             let view = node.view();
-            if view.all().count() != all.len() {
-                view_errors.push(format!("{}: {} members", view.local().id, view.all().count()));
+            let observer = &view.local().id;
+
+            let member_count = view.all().count();
+            if member_count != instances.len() {
+                errors.push(format!("{observer}: {member_count} members"));
             }
+
             for member in view.all() {
-                let place = all.get(&member.id).map(|place| addr(*place));
-                if place != Some(member.addr) || member.state != MemberState::Alive {
-                    let own = &view.local().id;
-                    view_errors.push(format!(
-                        "{own}: {} {} at {}, expected at {place:?}",
-                        member.id, member.state, member.addr
-                    ));
+                let Member { id, state, addr, .. } = &**member;
+                let expected_addr = instances.get(id);
+                if expected_addr != Some(addr) || *state != MemberState::Alive {
+                    errors.push(format!("{observer}: {id} {state} at {addr}, expected at {expected_addr:?}"));
                 }
             }
         }
-        view_errors
+        errors
     }
 
+    /// Describes the first view errors, for an assertion message.
     fn disagreement(&self) -> String {
-        let view_errors = self.view_errors();
-        format!("{} view errors: {:#?}", view_errors.len(), &view_errors[..view_errors.len().min(20)])
+        let errors = self.view_errors();
+        let first_errors = &errors[..errors.len().min(20)];
+        format!("{} view errors: {first_errors:#?}", errors.len())
     }
 
     /// Waits until all views are correct, and returns the time taken.
-    async fn agreement(&self, within: Duration) -> Option<Duration> {
+    async fn wait_for_agreement(&self, within: Duration) -> Option<Duration> {
         let start = Instant::now();
         while !self.view_errors().is_empty() {
             if start.elapsed() >= within {
@@ -133,15 +143,16 @@ impl Fleet {
 
     /// Returns the number of suspect and dead messages, summed over all nodes.
     fn suspicion_count(&self) -> u64 {
-        let seen = |node: &Cluster| node.metrics().suspect_messages + node.metrics().dead_messages;
-        self.world.nodes.iter().map(seen).sum()
+        let all_metrics = self.world.nodes.iter().map(Cluster::metrics);
+        all_metrics.map(|metrics| metrics.suspect_messages + metrics.dead_messages).sum()
     }
 
     /// Asserts that views converge within 30 s, and then stay correct without suspicions for two minutes.
-    async fn settles(&self) {
-        let took = self.agreement(secs(30)).await;
-        println!("agreement after {took:?}");
-        assert!(took.is_some(), "{}", self.disagreement());
+    async fn assert_settles(&self) {
+        let elapsed = self.wait_for_agreement(secs(30)).await;
+        println!("agreement after {elapsed:?}");
+        assert!(elapsed.is_some(), "{}", self.disagreement());
+
         let suspicion_count = self.suspicion_count();
         for _ in 0..24 {
             sleep(secs(5)).await;
@@ -151,13 +162,20 @@ impl Fleet {
     }
 }
 
-fn restarted(told: Discovery, who: &[usize], places: impl Fn(usize) -> usize, gap: Duration) {
-    println!("{told:?}: {} nodes from {} at {}, after {gap:?}", who.len(), who[0], places(who[0]));
+/// Restarts some nodes of a large cluster, and asserts that the cluster settles.
+fn assert_recovers(
+    discovery: Discovery,
+    nodes: &[usize],
+    new_place: impl Fn(usize) -> usize,
+    downtime: Duration,
+) {
+    let first = nodes[0];
+    println!("{discovery:?}: {} nodes from {first} at {}, after {downtime:?}", nodes.len(), new_place(first));
     for seed in seeds(2..3) {
         paused(async {
-            let mut fleet = Fleet::new(seed, MANY, told).await;
-            fleet.restart(who, &places, gap).await;
-            fleet.settles().await;
+            let mut fleet = Fleet::new(seed, MANY, discovery).await;
+            fleet.restart(nodes, &new_place, downtime).await;
+            fleet.assert_settles().await;
         });
     }
 }
@@ -167,7 +185,7 @@ const NEW: usize = 500;
 
 #[test]
 fn restarted_node_rejoins_a_large_cluster_at_any_address() {
-    for (told, place, gap) in [
+    for (discovery, place, downtime) in [
         (Discovery::File, 42, ms(100)),
         (Discovery::Seeds, 42, ms(100)),
         (Discovery::File, NEW, ms(100)),
@@ -175,7 +193,7 @@ fn restarted_node_rejoins_a_large_cluster_at_any_address() {
         // Restart after the node has been declared dead.
         (Discovery::File, NEW, secs(60)),
     ] {
-        restarted(told, &[42], |_| place, gap);
+        assert_recovers(discovery, &[42], |_| place, downtime);
     }
 }
 
@@ -189,85 +207,106 @@ fn large_cluster_recovers_from_a_full_restart_at_any_addresses() {
         (Discovery::Seeds, |i| NEW + i),
     ];
     let all: Vec<_> = (0..MANY).collect();
-    for (told, place) in places {
-        restarted(told, &all, place, ms(100));
+    for (discovery, place) in places {
+        assert_recovers(discovery, &all, place, ms(100));
     }
 }
 
 #[test]
 fn restarted_nodes_rejoin_with_swapped_addresses() {
-    let who: Vec<_> = (0..MANY).step_by(5).collect();
-    restarted(Discovery::File, &who, |i| (i + 35) % MANY, ms(100));
+    let nodes: Vec<_> = (0..MANY).step_by(5).collect();
+    assert_recovers(Discovery::File, &nodes, |i| (i + 35) % MANY, ms(100));
 }
 
-/// Returns whether all given nodes see `member` as alive, with the same instance and address.
-fn hold(world: &World, whom: impl IntoIterator<Item = usize>, member: &Member) -> bool {
-    let is_it = |m: &Arc<Member>| (&m.id, m.addr, m.state) == (&member.id, member.addr, MemberState::Alive);
-    whom.into_iter().all(|i| world.nodes[i].view().get(member.name()).is_some_and(is_it))
+/// Returns whether all observers see `expected` as alive, with the same instance and address.
+fn all_know(world: &World, observers: impl IntoIterator<Item = usize>, expected: &Member) -> bool {
+    let is_expected = |member: &Arc<Member>| {
+        member.id == expected.id && member.addr == expected.addr && member.state == MemberState::Alive
+    };
+    observers.into_iter().all(|observer| {
+        let view = world.nodes[observer].view();
+        view.get(expected.name()).is_some_and(is_expected)
+    })
 }
 
-/// Restarts the last node of a cluster at `at`. If `dies_first` is set, waits until its peers have declared
-/// it dead.
-async fn restart(dies_first: bool, at: SocketAddr) {
+/// When a crashed node restarts.
+#[derive(Clone, Copy, PartialEq)]
+enum RestartTime {
+    Immediately,
+    /// After its peers have declared it dead.
+    AfterDeath,
+}
+
+/// Restarts the last node of a cluster at `new_addr`, and checks the views and events of its peers.
+async fn restart(time: RestartTime, new_addr: SocketAddr) {
     let world = World::cluster(44, Config::lan(), 5).await;
-    let mut watch = events(&world.nodes[0], Replay::None);
-    let old = world.nodes[4].view().local().id.clone();
+    let mut event_stream = events(&world.nodes[0], Replay::None);
+    let old_id = world.id(4);
     world.kill(4).await;
-    if dies_first {
-        let dead = |w: &World| w.all_hold(0..4, 4, MemberState::Dead);
-        assert!(world.wait_until(secs(60), dead).await.is_some(), "{}", world.disagreements(4));
+    if time == RestartTime::AfterDeath {
+        let is_dead = |world: &World| world.all_hold(0..4, 4, MemberState::Dead);
+        assert!(world.wait_until(secs(60), is_dead).await.is_some(), "{}", world.disagreements(4));
     }
-    let again = world.builder(4).bind(at).rng_seed(4).start().await.expect("the address is free");
-    let new = again.view().local().clone();
-    assert_ne!(old, new.id);
-    again.join(&[&seed(1)]).await.expect("the join succeeds");
-    let known = |w: &World| hold(w, 0..4, &new);
-    assert!(world.wait_until(secs(5), known).await.is_some(), "{}", world.disagreements(4));
+
+    let restarted = world.builder(4).bind(new_addr).rng_seed(4).start().await.expect("the address is free");
+    let new_member = restarted.view().local().clone();
+    assert_ne!(old_id, new_member.id);
+    restarted.join(&[&seed(1)]).await.expect("the join succeeds");
+    let is_known = |world: &World| all_know(world, 0..4, &new_member);
+    assert!(world.wait_until(secs(5), is_known).await.is_some(), "{}", world.disagreements(4));
+
     // Stale gossip about the old instance has no effect.
     for _ in 0..60 {
         sleep(secs(1)).await;
-        assert!(known(&world), "{}", world.disagreements(4));
+        assert!(is_known(&world), "{}", world.disagreements(4));
     }
-    assert_eq!(again.view().alive_count(), 5);
+    assert_eq!(restarted.view().alive_count(), 5);
 
-    let told: Vec<_> = drain(&mut watch).await;
-    let joined =
-        told.iter().filter(|e| matches!(e, MemberEvent::Joined { member, .. } if member.id == new.id));
-    assert_eq!(joined.count(), 1, "{told:?}");
-    let mut ended = told.iter().filter(|event| matches!(event, MemberEvent::Dead { .. }));
-    let (Some(MemberEvent::Dead { member, why, .. }), None) = (ended.next(), ended.next()) else {
-        panic!("{told:?}")
-    };
-    assert_eq!(member.id, old);
-    assert_eq!(why.evidence == Evidence::Replaced, !dies_first, "{:?}", why.evidence);
+    // The new instance has joined once, and only the old instance has died.
+    let events = drain(&mut event_stream).await;
+    let joins = events
+        .iter()
+        .filter(|event| matches!(event, MemberEvent::Joined { member, .. } if member.id == new_member.id));
+    assert_eq!(joins.count(), 1, "{events:?}");
+
+    let deaths: Vec<_> = events.iter().filter(|event| matches!(event, MemberEvent::Dead { .. })).collect();
+    let [MemberEvent::Dead { member, why, .. }] = deaths[..] else { panic!("{events:?}") };
+    assert_eq!(member.id, old_id);
+    let was_replaced = why.evidence == Evidence::Replaced;
+    assert_eq!(was_replaced, time == RestartTime::Immediately, "{:?}", why.evidence);
 }
 
 #[test]
 fn immediate_restart_replaces_the_old_instance() {
-    paused(restart(false, addr(4)));
+    paused(restart(RestartTime::Immediately, addr(4)));
 }
 
 #[test]
 fn a_node_that_was_declared_dead_comes_back_at_another_address() {
-    paused(restart(true, addr(9)));
+    paused(restart(RestartTime::AfterDeath, addr(9)));
 }
 
 /// Restarts a node four times with the same RNG seed: twice with one rejoin file, then with a new file, then
 /// without a file. Checks that its peers learn of each instance, and returns all instance IDs.
 async fn instances() -> Vec<NodeId> {
     let mut world = World::cluster(78, Config::lan(), 3).await;
-    let mut seen = vec![world.nodes[1].view().local().id.clone()];
+    let mut ids = vec![world.id(1)];
+
     let store = MemoryStore::new();
     for store in [Some(&store), Some(&store), Some(&MemoryStore::new()), None] {
         world.kill(1).await;
-        let builder = world.builder(1).seeds([seed(0)]);
-        let builder = store.into_iter().fold(builder, |builder, store| builder.memory_store(store));
+        let mut builder = world.builder(1).seeds([seed(0)]);
+        if let Some(store) = store {
+            builder = builder.memory_store(store);
+        }
         world.nodes[1] = builder.start().await.expect("the node restarts");
-        let new = world.nodes[1].view().local().clone();
-        world.wait_until(secs(5), |w| hold(w, [0, 2], &new)).await.expect("peers know the new instance");
-        seen.push(new.id.clone());
+
+        let new_member = world.nodes[1].view().local().clone();
+        let is_known = |world: &World| all_know(world, [0, 2], &new_member);
+        world.wait_until(secs(5), is_known).await.expect("peers know the new instance");
+        ids.push(new_member.id.clone());
     }
-    seen
+    ids
 }
 
 #[test]
@@ -288,6 +327,9 @@ fn restart_during_a_suspicion_rejoins_immediately() {
         world.nodes[1].join(&["10.0.0.1:7946"]).await.expect("the join succeeds");
         let new = world.nodes[1].view().local().clone();
         // The suspicion of the old instance would have lasted four seconds.
-        world.wait_until(ms(1500), |w| hold(w, [0, 2], &new)).await.expect("all peers know the new instance");
+        world
+            .wait_until(ms(1500), |w| all_know(w, [0, 2], &new))
+            .await
+            .expect("all peers know the new instance");
     });
 }
