@@ -44,6 +44,12 @@ impl Ledger {
         self.members.insert(member.name().to_owned(), seen(member));
     }
 
+    fn take_all(&mut self, events: &[MemberEvent]) {
+        for event in events {
+            self.take(event);
+        }
+    }
+
     fn take(&mut self, event: &MemberEvent) {
         let snapshot = matches!(event, MemberEvent::Snapshot(_));
         let next = self.rev.map(|rev| rev + 1);
@@ -103,11 +109,11 @@ fn events_after_a_snapshot_follow_each_other_and_lead_to_the_view() {
             sleep(secs(4)).await;
             world.network.resume(addr(3));
             sleep(secs(10)).await;
-            drain(&mut streams[0]).await.iter().for_each(|event| ledger.take(event));
+            ledger.take_all(&drain(&mut streams[0]).await);
         }
         world.network.set_default(Link::default());
         sleep(secs(60)).await;
-        drain(&mut streams[0]).await.iter().for_each(|event| ledger.take(event));
+        ledger.take_all(&drain(&mut streams[0]).await);
         let view = world.nodes[0].view();
         assert_eq!(ledger.rev, Some(view.rev()));
         assert_eq!(ledger.members, all_seen(view.all()));
@@ -118,7 +124,7 @@ fn events_after_a_snapshot_follow_each_other_and_lead_to_the_view() {
 
         // A subscriber that only reads at the end gets the same events.
         let mut late = Ledger::default();
-        drain(&mut streams[1]).await.iter().for_each(|event| late.take(event));
+        late.take_all(&drain(&mut streams[1]).await);
         assert_eq!((late.rev, late.members, late.kinds), (ledger.rev, ledger.members, ledger.kinds));
     });
 }
@@ -179,14 +185,14 @@ fn subscriber_that_never_reads_costs_little_and_gets_a_snapshot_later() {
         let first = stream.next().await;
         assert!(matches!(&first, Some(MemberEvent::Snapshot(view)) if view.rev() > 2000), "{first:?}");
         let mut ledger = Ledger::default();
-        first.iter().for_each(|event| ledger.take(event));
+        ledger.take_all(first.as_slice());
         let waiting = drain(&mut stream).await;
         assert!(waiting.len() <= DEPTH, "{} events waited", waiting.len());
-        waiting.iter().for_each(|event| ledger.take(event));
+        ledger.take_all(&waiting);
         for i in 0..5 {
             update(format!("more {i}")).await;
         }
-        drain(&mut stream).await.iter().for_each(|event| ledger.take(event));
+        ledger.take_all(&drain(&mut stream).await);
         assert_eq!(ledger.kinds["snapshot"], 1);
         assert!(ledger.kinds["updated"] >= 5);
         assert_eq!(ledger.rev, Some(reader.view().rev()));

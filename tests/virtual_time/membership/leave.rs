@@ -61,20 +61,32 @@ fn id(node: &Cluster) -> NodeId {
     node.view().local().id.clone()
 }
 
-/// Returns whether all nodes in `whom` see the current instance of node `of` as alive.
-fn all_know(w: &World, whom: impl IntoIterator<Item = usize>, of: usize) -> bool {
-    let (id, name) = (id(&w.nodes[of]), format!("n{of:03}"));
-    whom.into_iter().all(|i| w.nodes[i].view().get(&name).is_some_and(|m| m.id == id && m.state == Alive))
+/// Returns whether all observers see the current instance of `node` as alive.
+fn all_know(world: &World, observers: impl IntoIterator<Item = usize>, node: usize) -> bool {
+    let id = world.id(node);
+    observers.into_iter().all(|observer| {
+        let view = world.nodes[observer].view();
+        view.get(id.name()).is_some_and(|member| member.id == id && member.state == Alive)
+    })
+}
+
+#[test]
+fn force_leave_of_a_live_or_unknown_member_is_refused() {
+    paused(async {
+        let world = World::cluster(5, Config::lan(), 2).await;
+        let operator = &world.nodes[0];
+        assert_eq!(operator.force_leave("n001").await, Err(UpdateError::StillAlive));
+        assert_eq!(operator.force_leave("n000").await, Err(UpdateError::StillAlive), "oneself");
+        assert_eq!(operator.force_leave("nobody").await, Err(UpdateError::Unknown));
+    });
 }
 
 #[test]
 fn force_leave_of_a_dead_member_reaches_all_and_lets_it_come_back() {
     paused(async {
         let world = World::cluster(5, Config::lan(), 6).await;
-        let (operator, name) = (&world.nodes[0], "n005");
-        assert_eq!(operator.force_leave(name).await, Err(UpdateError::StillAlive));
-        assert_eq!(operator.force_leave("n000").await, Err(UpdateError::StillAlive), "oneself");
-        assert_eq!(operator.force_leave("nobody").await, Err(UpdateError::Unknown));
+        let operator = &world.nodes[0];
+        let name = "n005";
         world.kill(5).await;
         let dead = |w: &World| w.all_hold(0..5, 5, Dead);
         assert!(world.wait_until(secs(60), dead).await.is_some(), "{}", world.disagreements(5));

@@ -17,43 +17,62 @@ fn table(node: &Cluster) -> BTreeMap<String, (NodeId, MemberState, u32)> {
     node.view().all().map(|m| (m.name().to_owned(), (m.id.clone(), m.state, m.incarnation))).collect()
 }
 
-#[test]
-fn a_ping_measures_members_and_unknown_nodes_and_changes_no_state() {
+/// Runs `pings` with node 0, and asserts that no node's state changes. Node 1 is a member of its cluster, and
+/// node 2 is not.
+fn assert_changes_no_state(pings: impl AsyncFnOnce(&Cluster)) {
     paused(async {
-        let silent = silent();
-        let mut world = World::new(1, silent.clone());
+        let mut world = World::new(1, silent());
         world.start(3).await;
         world.nodes[1].join(&[&seed(0)]).await.expect("the join succeeds");
         sleep(secs(1)).await;
         let before: Vec<_> = world.nodes.iter().map(table).collect();
-        let node = &world.nodes[0];
 
+        let node = &world.nodes[0];
+        pings(node).await;
+
+        assert_eq!(world.nodes.iter().map(table).collect::<Vec<_>>(), before);
+        assert_eq!((node.health(), node.why("n001").is_none()), (0, true));
+    });
+}
+
+#[test]
+fn a_ping_measures_members_and_unknown_nodes_and_changes_no_state() {
+    assert_changes_no_state(async |node| {
         for i in [0, 1, 2] {
             let start = Instant::now();
             let rtt = node.ping(&format!("n{i:03}"), addr(i)).await.expect("the peer answers");
             assert!(rtt <= start.elapsed() && rtt < ms(50), "{rtt:?}");
             assert!(i == 0 || rtt > Duration::ZERO);
         }
-        let asked = Ping { name: "n002".into(), addr: addr(2) };
-        assert!(node.addr().send(asked).await.expect("the node is running").is_ok());
+
+        let request = Ping { name: "n002".into(), addr: addr(2) };
+        assert!(node.addr().send(request).await.expect("the node is running").is_ok());
         let mapped: SocketAddr = "[::ffff:10.0.0.2]:7946".parse().expect("an address");
         assert!(node.ping("n001", mapped).await.is_ok());
+    });
+}
 
-        // A ping with the wrong name or the wrong address gets no answer.
+#[test]
+fn ping_with_the_wrong_name_or_address_times_out() {
+    let probe_timeout = silent().probe_timeout;
+    assert_changes_no_state(async |node| {
         for (name, at) in [("n001", 2), ("n009", 1), ("n001", 99)] {
             let start = Instant::now();
-            let answer = timeout(secs(60), node.ping(name, addr(at))).await.expect("no ping hangs");
-            let silence = answer.expect_err("the ping times out");
-            assert_eq!(silence, AskError::Timeout, "{name} at {at}");
+            let result = timeout(secs(60), node.ping(name, addr(at))).await.expect("no ping hangs");
+            assert_eq!(result.expect_err("the ping times out"), AskError::Timeout, "{name} at {at}");
             let waited = start.elapsed();
-            assert!(silent.probe_timeout <= waited && waited < silent.probe_timeout + ms(10), "{waited:?}");
+            assert!(probe_timeout <= waited && waited < probe_timeout + ms(10), "{waited:?}");
         }
+    });
+}
+
+#[test]
+fn ping_with_an_invalid_name_or_address_is_refused() {
+    assert_changes_no_state(async |node| {
         for (name, at) in [("", "10.0.0.2:1"), (&*"x".repeat(256), "10.0.0.2:1"), ("x", "10.0.0.2:0")] {
-            let error = node.ping(name, at.parse().expect("an address")).await;
-            assert!(matches!(error, Err(AskError::Target(_))), "{error:?}");
+            let result = node.ping(name, at.parse().expect("an address")).await;
+            assert!(matches!(result, Err(AskError::Target(_))), "{result:?}");
         }
-        assert_eq!(world.nodes.iter().map(table).collect::<Vec<_>>(), before);
-        assert_eq!((node.health(), node.why("n001").is_none()), (0, true));
     });
 }
 

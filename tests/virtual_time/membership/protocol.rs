@@ -45,28 +45,49 @@ impl MockPeer {
     fn send(&self, to: SocketAddr, messages: &[Message]) {
         let mut buf = vec![0; 1400];
         let mut packer = Packer::new(&self.envelope, &mut buf);
-        assert!(messages.iter().all(|message| packer.push(message)));
-        self.endpoint.try_send(&packer.finish().expect("messages"), to).expect("the send succeeds");
+        for message in messages {
+            assert!(packer.push(message));
+        }
+
+        let packet = packer.finish().expect("messages");
+        self.endpoint.try_send(&packet, to).expect("the send succeeds");
     }
 
     /// Returns the messages received since the last call.
     fn received(&self) -> Vec<Message> {
-        let (mut received, mut buf) = (Vec::new(), vec![0; 65_536]);
+        let mut messages = Vec::new();
+        let mut buf = vec![0; 65_536];
         while let Ok((len, _)) = self.endpoint.try_recv(&mut buf) {
-            let parts = self.envelope.parts(&buf[..len]).expect("a packet");
-            received.extend(parts.map(|part| codec::decode(part.expect("a part")).expect("a message")));
+            for part in self.envelope.parts(&buf[..len]).expect("a packet") {
+                let part = part.expect("a part");
+                messages.push(codec::decode(part).expect("a message"));
+            }
         }
-        received
+        messages
     }
 
     /// Returns an `Alive` message for a fake member.
-    fn claim(name: &str, at: SocketAddr) -> Alive {
-        Alive::of(&Member::new(NodeId::new(name, 1), at, 1, std::time::Instant::now()))
+    fn alive(name: &str, addr: SocketAddr) -> Alive {
+        let member = Member::new(NodeId::new(name, 1), addr, 1, std::time::Instant::now());
+        Alive::of(&member)
     }
 
     /// Starts a push/pull with `members`, which must list this peer first. Returns the response and the
     /// stream, or `None` without a response.
-    async fn ask(&self, to: SocketAddr, members: &[Alive]) -> Option<(State, Box<dyn Connection>)> {
+    async fn push_pull(&self, to: SocketAddr, members: &[Alive]) -> Option<(State, Box<dyn Connection>)> {
+        let mut stream = self.endpoint.dial(to).await.expect("the node is listening");
+        let request = self.encode_push_pull(members);
+        stream.write_all(&request).await.expect("the write succeeds");
+
+        let response_len = stream.read_u32_le().await.ok()?;
+        let mut response = vec![0; response_len as usize];
+        stream.read_exact(&mut response).await.expect("the peer answers");
+        let state = State::decode(response.into(), "me").expect("a state").expect("no refusal");
+        Some((state, stream))
+    }
+
+    /// Returns the bytes with which a joining node opens a push/pull stream.
+    fn encode_push_pull(&self, members: &[Alive]) -> Vec<u8> {
         let header = StateHeader {
             from: self.id.clone(),
             versions: Versions::CURRENT,
@@ -78,18 +99,15 @@ impl MockPeer {
         let members =
             members.iter().map(|alive| Remembered { alive: alive.clone(), state: MemberState::Alive });
         let body = State::encode(header, members, &[]);
-        let mut stream = self.endpoint.dial(to).await.expect("the node is listening");
-        let len = u32::try_from(body.len()).expect("the length fits in u32").to_le_bytes();
-        let question = [&self.envelope.open_stream(StreamKind::PushPull)[..], &len, &body].concat();
-        stream.write_all(&question).await.expect("the write succeeds");
-        let mut answer = vec![0; stream.read_u32_le().await.ok()? as usize];
-        stream.read_exact(&mut answer).await.expect("the peer answers");
-        Some((State::decode(answer.into(), "me").expect("a state").expect("no refusal"), stream))
+
+        let stream_header = self.envelope.open_stream(StreamKind::PushPull);
+        let body_len = u32::try_from(body.len()).expect("the length fits in u32");
+        [&stream_header[..], &body_len.to_le_bytes(), &body].concat()
     }
 
     /// Joins with `members`. Returns whether the node responded.
     async fn join(&self, to: SocketAddr, members: &[Alive]) -> bool {
-        let Some((_, mut stream)) = self.ask(to, members).await else { return false };
+        let Some((_, mut stream)) = self.push_pull(to, members).await else { return false };
         // The joining node confirms the push/pull with an empty message.
         stream.write_all(&[0; 4]).await.expect("the node is listening");
         true
@@ -115,8 +133,8 @@ fn three_pings_in_one_packet_get_three_acks() {
 fn push_pull_answers_with_the_old_state_before_it_merges_the_new_one() {
     paused(async {
         let (world, mock) = MockPeer::beside_a_node(2, Config::lan()).await;
-        let told = [MockPeer::claim("stranger", addr(9)), MockPeer::claim("friend", addr(8))];
-        let (mut state, mut stream) = mock.ask(addr(0), &told).await.expect("the peer answers");
+        let members = [MockPeer::alive("stranger", addr(9)), MockPeer::alive("friend", addr(8))];
+        let (mut state, mut stream) = mock.push_pull(addr(0), &members).await.expect("the peer answers");
         assert!(
             world.nodes[0].view().get("stranger").is_none(),
             "nothing is merged before the joining node confirms"
@@ -206,7 +224,7 @@ fn new_members_spread_by_gossip_alone() {
             world.nodes[1].join(&["10.0.0.1:7946"]).await.expect("the join succeeds");
             sleep(TIMEOUT).await;
             let mock = MockPeer::at(&world, addr(9)).await;
-            let claims = [20, 21, 22].map(|i| Message::Alive(MockPeer::claim(&format!("n{i:03}"), addr(i))));
+            let claims = [20, 21, 22].map(|i| Message::Alive(MockPeer::alive(&format!("n{i:03}"), addr(i))));
             mock.send(addr(0), &claims);
             sleep(TIMEOUT).await;
             assert_eq!([0, 1].map(|i| world.nodes[i].view().alive_count()), [5, known]);
@@ -276,10 +294,10 @@ fn members_with_impossible_addresses_are_dropped() {
         let nowhere: Vec<_> = INVALID_ADDRESSES
             .iter()
             .enumerate()
-            .map(|(i, at)| MockPeer::claim(&format!("x{i}"), at.parse().expect("an address")))
+            .map(|(i, at)| MockPeer::alive(&format!("x{i}"), at.parse().expect("an address")))
             .collect();
         let mut said: Vec<_> = nowhere.iter().cloned().map(Message::Alive).collect();
-        said.push(Message::Alive(MockPeer::claim("good", addr(8))));
+        said.push(Message::Alive(MockPeer::alive("good", addr(8))));
         mock.send(addr(0), &said);
         sleep(secs(1)).await;
         let names = |world: &World| {
@@ -293,9 +311,9 @@ fn members_with_impossible_addresses_are_dropped() {
         assert_eq!(names(&world), of(&["n000", "good"]));
         assert_eq!(world.nodes[0].metrics().dropped["address"], 7);
 
-        let own = MockPeer::claim("stranger", addr(9));
-        let told = [&[own][..], &nowhere, &[MockPeer::claim("better", addr(7))]].concat();
-        assert!(mock.join(addr(0), &told).await);
+        let own = MockPeer::alive("stranger", addr(9));
+        let members = [&[own][..], &nowhere, &[MockPeer::alive("better", addr(7))]].concat();
+        assert!(mock.join(addr(0), &members).await);
         sleep(secs(1)).await;
         assert_eq!(names(&world), of(&["n000", "good", "stranger", "better"]));
         assert_eq!(world.nodes[0].metrics().dropped["address"], 14);
@@ -308,10 +326,10 @@ fn packets_and_states_with_impossible_names_are_dropped() {
         let (world, mock) = MockPeer::beside_a_node(44, Config::lan()).await;
         let mut dropped = 0;
         for name in ["", "a\nb", "a\u{1b}[2J", &"x".repeat(256)] {
-            let bad = MockPeer::claim(name, addr(8));
+            let bad = MockPeer::alive(name, addr(8));
             mock.send(addr(0), &[Message::Alive(bad.clone())]);
-            let told = [MockPeer::claim("stranger", addr(9)), bad];
-            assert!(!mock.join(addr(0), &told).await, "{name:?} must be rejected");
+            let members = [MockPeer::alive("stranger", addr(9)), bad];
+            assert!(!mock.join(addr(0), &members).await, "{name:?} must be rejected");
             sleep(secs(1)).await;
             dropped += 2;
             assert_eq!(world.nodes[0].metrics().dropped["name"], dropped, "{name:?}");
@@ -326,9 +344,9 @@ fn state_of_too_many_members_fills_the_table_and_no_more() {
         let config = Config { max_members: 20, ..Config::lan() };
         let mut world = World::cluster(45, config, 3).await;
         let mock = MockPeer::at(&world, addr(9)).await;
-        let flood: Vec<_> = [MockPeer::claim("stranger", addr(9))]
+        let flood: Vec<_> = [MockPeer::alive("stranger", addr(9))]
             .into_iter()
-            .chain((0..5000).map(|i| MockPeer::claim(&format!("x{i}"), addr(10 + i))))
+            .chain((0..5000).map(|i| MockPeer::alive(&format!("x{i}"), addr(10 + i))))
             .collect();
         assert!(mock.join(addr(0), &flood).await);
         let counted = |w: &World| w.nodes[0].metrics().dropped["table_full"] >= 5001 - 17;

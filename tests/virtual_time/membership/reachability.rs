@@ -224,12 +224,13 @@ impl Alteration for WindowsErrors {
 
 /// Starts a cluster in which node 0 has a simulated Windows socket.
 async fn with_windows(nodes: usize) -> (World, WindowsErrors) {
-    let (mut world, answers) = (World::new(7, Config::lan()), WindowsErrors::default());
-    let network = Altered(world.network.clone(), answers.clone());
+    let mut world = World::new(7, Config::lan());
+    let errors = WindowsErrors::default();
+    let network = Altered(world.network.clone(), errors.clone());
     world.add(world.builder(0).network(network)).await;
     world.start(nodes - 1).await;
     world.meet().await;
-    (world, answers)
+    (world, errors)
 }
 
 #[test]

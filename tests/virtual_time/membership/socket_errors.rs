@@ -52,7 +52,8 @@ impl Alteration for Faults {
 
 /// Starts a cluster of three in which node 0 has a faulty network.
 async fn with_faults(config: Config) -> (World, Faults) {
-    let (mut world, faults) = (World::new(31, config), Faults::default());
+    let mut world = World::new(31, config);
+    let faults = Faults::default();
     let network = Altered(world.network.clone(), faults.clone());
     world.add(world.builder(0).network(network)).await;
     world.start(2).await;

@@ -65,14 +65,28 @@ fn failed_start_names_the_setting_and_leaves_nothing_bound() {
                 drop(world.network.bind(at).await.expect("nothing is left bound"));
             }
         }
+    });
+}
 
-        // A cancelled start leaves no socket bound either.
-        assert!(node().start().now_or_never().is_none());
+#[test]
+fn cancelled_start_leaves_nothing_bound() {
+    paused(async {
+        let world = World::new(29, Config::lan());
+        assert!(world.builder(0).start().now_or_never().is_none());
         sleep(ms(10)).await;
-        let started = node().start().await.expect("the address is free");
-        let taken = node().start().await.expect_err("the address is in use");
-        assert!(matches!(&taken, StartError::Bind(at, _) if *at == addr(0)), "{taken}");
-        started.shutdown().await;
+        world.builder(0).start().await.expect("the address is free");
+    });
+}
+
+#[test]
+fn address_is_in_use_until_its_node_shuts_down() {
+    paused(async {
+        let world = World::new(29, Config::lan());
+        let node = world.builder(0).start().await.expect("the address is free");
+        let error = world.builder(0).start().await.expect_err("the address is in use");
+        assert!(matches!(&error, StartError::Bind(at, _) if *at == addr(0)), "{error}");
+
+        node.shutdown().await;
         drop(world.network.bind(addr(0)).await.expect("the address is free again"));
     });
 }
