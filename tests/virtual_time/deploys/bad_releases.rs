@@ -11,7 +11,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use actix_memberlist::testing::{Deploy, FailedDeploy, ReleaseFault, StartupFault, TestCluster};
 use actix_memberlist::{Cluster, MapOptions};
@@ -30,7 +30,9 @@ use super::outages::{Outage, Traffic, roll};
 use super::service::{fail_startup, healthy, never_ready, serve};
 use super::shop::{LATEST_ALARM, Release, Shop, Work, counted_losses};
 
+/// The period of the scheduled job, in seconds.
 const JOB_PERIOD: u64 = 5;
+
 const CLOCK_ERROR: Duration = secs(2 * 3600);
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -50,6 +52,46 @@ enum NewRelease {
     Interrupted(Outage, Duration),
 }
 
+impl NewRelease {
+    /// Selects the kind of release by the seed, and draws its parameters. `time` is the basis of its durations.
+    fn draw(seed: u64, rng: &mut Xoshiro256PlusPlus, time: Duration, replicas: usize) -> Self {
+        let outage_start = ms(rng.random_range(0..replicas as u64 * 9000));
+        let long_outage = time * 3;
+        let short_outage = time / 4;
+        let budget = rng.random_range(1000..30_000);
+
+        let releases = [
+            Self::FailsAtStartup(time),
+            Self::NeverReady,
+            Self::Has(ReleaseFault::CrashesAfter(time)),
+            Self::Has(ReleaseFault::Slow(ms(400))),
+            Self::Has(ReleaseFault::BlocksAfter(time)),
+            Self::JoinsLate,
+            Self::Green,
+            Self::SmallBudget(budget),
+            Self::ShortTtl(secs(1) + time),
+            Self::Has(ReleaseFault::ClockAhead(CLOCK_ERROR)),
+            Self::Has(ReleaseFault::ClockBehind(CLOCK_ERROR)),
+            Self::Has(ReleaseFault::WrongKey),
+            Self::Interrupted(Outage::Killed, outage_start),
+            Self::Interrupted(Outage::Unplugged(long_outage), outage_start),
+            Self::Interrupted(Outage::Paused(long_outage), outage_start),
+            Self::Interrupted(Outage::Killed, outage_start / 4),
+            Self::Interrupted(Outage::Unplugged(short_outage), outage_start),
+            Self::Interrupted(Outage::Paused(short_outage), outage_start),
+        ];
+        releases[seed as usize % releases.len()]
+    }
+
+    fn login_options(self) -> MapOptions {
+        match self {
+            Self::SmallBudget(bytes) => logins::options().max_bytes(bytes),
+            Self::ShortTtl(ttl) => logins::options().ttl(ttl),
+            _ => logins::options(),
+        }
+    }
+}
+
 #[derive(Debug)]
 struct Scenario {
     is_fenced: bool,
@@ -64,33 +106,17 @@ impl Scenario {
         let rng = &mut Xoshiro256PlusPlus::seed_from_u64(seed);
         let time = ms(rng.random_range(0..8000));
         let replicas = *[2, 2, 3, 3, 5].choose(rng).unwrap();
-        let moment = ms(rng.random_range(0..replicas as u64 * 9000));
-        let (long, short) = (time * 3, time / 4);
-        let releases = [
-            NewRelease::FailsAtStartup(time),
-            NewRelease::NeverReady,
-            NewRelease::Has(ReleaseFault::CrashesAfter(time)),
-            NewRelease::Has(ReleaseFault::Slow(ms(400))),
-            NewRelease::Has(ReleaseFault::BlocksAfter(time)),
-            NewRelease::JoinsLate,
-            NewRelease::Green,
-            NewRelease::SmallBudget(rng.random_range(1000..30_000)),
-            NewRelease::ShortTtl(secs(1) + time),
-            NewRelease::Has(ReleaseFault::ClockAhead(CLOCK_ERROR)),
-            NewRelease::Has(ReleaseFault::ClockBehind(CLOCK_ERROR)),
-            NewRelease::Has(ReleaseFault::WrongKey),
-            NewRelease::Interrupted(Outage::Killed, moment),
-            NewRelease::Interrupted(Outage::Unplugged(long), moment),
-            NewRelease::Interrupted(Outage::Paused(long), moment),
-            NewRelease::Interrupted(Outage::Killed, moment / 4),
-            NewRelease::Interrupted(Outage::Unplugged(short), moment),
-            NewRelease::Interrupted(Outage::Paused(short), moment),
-        ];
-        let (release, mut deploy) = (releases[seed as usize % releases.len()], FailedDeploy::default());
+        let release = NewRelease::draw(seed, rng, time, replicas);
+
+        let mut deploy = FailedDeploy::default();
         deploy.fault = if let NewRelease::Has(fault) = release { Some(fault) } else { None };
         deploy.duration = ms(rng.random_range(25_000..45_000));
-        (deploy.keeps_name, deploy.evicts_old_replica) = (rng.random(), rng.random_ratio(2, 3));
-        Self { is_fenced: rng.random(), replicas, release, deploy, has_slow_requests: rng.random_ratio(1, 3) }
+        deploy.keeps_name = rng.random();
+        deploy.evicts_old_replica = rng.random_ratio(2, 3);
+
+        let is_fenced = rng.random();
+        let has_slow_requests = rng.random_ratio(1, 3);
+        Self { is_fenced, replicas, release, deploy, has_slow_requests }
     }
 
     fn is_never_ready(&self) -> bool {
@@ -130,6 +156,22 @@ struct Trial {
 }
 
 impl Trial {
+    fn new(cluster: TestCluster, scenario: &Scenario) -> Rc<Self> {
+        let shop = Shop::new(scenario.is_fenced);
+        shop.ledger.borrow_mut().has_backups = true;
+        shop.ledger.borrow_mut().may_diverge = scenario.may_split() && !scenario.is_fenced;
+        shop.has_no_job.set(scenario.has_outage());
+
+        Rc::new(Self {
+            cluster,
+            shop,
+            logins: Rc::default(),
+            occurrences: RefCell::default(),
+            bad_replicas: RefCell::default(),
+            traffic: Rc::default(),
+        })
+    }
+
     /// Starts the application. Only the bad release has `login_options`.
     async fn start_app(self: Rc<Self>, node: Cluster, login_options: Option<MapOptions>) -> Keyed {
         if self.shop.has_no_job.get() {
@@ -142,30 +184,29 @@ impl Trial {
 
     /// Starts the jobs and the carts.
     async fn start_work(self: Rc<Self>, node: &Cluster) -> Keyed {
-        let (services, trial) = (Services::start(node).await.unwrap(), self.clone());
+        let services = Services::start(node).await.unwrap();
+        let trial = self.clone();
         let record = move |run: Run| {
-            trial
-                .occurrences
-                .borrow_mut()
-                .push(run.scheduled_for().duration_since(UNIX_EPOCH).unwrap().as_secs());
+            let occurrence = unix_seconds(run.scheduled_for());
+            trial.occurrences.borrow_mut().push(occurrence);
         };
+
         let schedule = Schedule::every(secs(JOB_PERIOD));
         let job = match self.shop.lease_store.clone() {
             None => services.schedule("report", schedule).start(async move |run| record(run)).await,
-            Some(store) => {
-                services
-                    .fenced(store)
-                    .schedule("report", schedule)
-                    .start(async move |run, _| record(run))
-                    .await
+            Some(lease_store) => {
+                let builder = services.fenced(lease_store).schedule("report", schedule);
+                builder.start(async move |run, _| record(run)).await
             }
         };
         job.unwrap().detach();
+
         self.start_carts(node).await
     }
 
     async fn start_carts(&self, node: &Cluster) -> Keyed {
-        let carts = self.shop.app(Release::Kept)(node.clone()).await;
+        let start_shop = self.shop.app(Release::Kept);
+        let carts = start_shop(node.clone()).await;
         node.add_readiness_check(&carts);
         carts
     }
@@ -176,57 +217,31 @@ impl Trial {
     }
 
     async fn roll_out(self: &Rc<Self>, scenario: &Scenario) {
-        let (trial, release) = (self.clone(), scenario.release);
-        match release {
+        match scenario.release {
             NewRelease::JoinsLate => self.join_late().await,
             NewRelease::Green => self.switch_to_green(scenario.replicas).await,
-            NewRelease::Interrupted(outage, moment) => {
-                let interrupt = async {
-                    sleep(moment).await;
-                    let rng = &mut Xoshiro256PlusPlus::seed_from_u64(!self.cluster.seed());
-                    self.traffic.inflict(&self.cluster, outage, rng).await;
-                };
-                tokio::join!(biased; roll(&self.cluster, || self.healthy_release()), interrupt);
-            }
-            _ => {
-                let is_faulty = scenario.crashes_or_hangs();
-                let app = async move |node: Cluster| {
-                    trial.bad_replicas.borrow_mut().push(node.clone());
-                    trial
-                        .traffic
-                        .faulty
-                        .borrow_mut()
-                        .extend(is_faulty.then(|| node.view().local().id.clone()));
-                    let options = match release {
-                        NewRelease::SmallBudget(bytes) => logins::options().max_bytes(bytes),
-                        NewRelease::ShortTtl(ttl) => logins::options().ttl(ttl),
-                        _ => logins::options(),
-                    };
-                    let app = trial.clone().start_app(node.clone(), Some(options));
-                    match release {
-                        NewRelease::FailsAtStartup(time) => return fail_startup(&node, time, app).await,
-                        NewRelease::NeverReady => never_ready(&node),
-                        _ => {}
-                    }
-                    Ok(serve(&node, secs(2), app).await)
-                };
-                self.cluster.failed_deploy(&scenario.deploy, app).await;
-            }
+            NewRelease::Interrupted(outage, delay) => self.deploy_with_outage(outage, delay).await,
+            _ => self.deploy_bad_release(scenario).await,
         }
     }
 
     async fn join_late(self: &Rc<Self>) {
-        let (trial, mut deploy) = (self.clone(), Deploy::default());
-        deploy.startup_fault = Some(StartupFault::Dial);
+        let trial = self.clone();
         let app = async move |node: Cluster| {
             let carts = trial.clone().start_work(&node).await;
-            (0..KEYS).for_each(|key| _ = spawn(trial.shop.add(&carts, key, Work::Quick)));
+            for key in 0..KEYS {
+                spawn(trial.shop.add(&carts, key, Work::Quick));
+            }
             trial.logins.open(&node, None).await;
             carts
         };
+
+        let mut deploy = Deploy::default();
+        deploy.startup_fault = Some(StartupFault::Dial);
         self.cluster.deploy(&deploy, healthy(app)).await;
     }
 
+    /// Runs a blue-green deploy: starts new (green) replicas, then drains and kills the old (blue) ones.
     async fn switch_to_green(self: &Rc<Self>, replicas: usize) {
         let blue = self.cluster.replicas();
         self.cluster.start(replicas, self.healthy_release()).await;
@@ -234,38 +249,89 @@ impl Trial {
             self.cluster.drain(number).await;
         }
         sleep(secs(10)).await;
-        let runs = || blue.iter().map(|replica| job_starts(replica.node())).sum::<u64>();
-        let before = runs();
+
+        let blue_job_starts = || blue.iter().map(|replica| job_starts(replica.node())).sum::<u64>();
+        let starts_before = blue_job_starts();
         sleep(secs(3 * JOB_PERIOD)).await;
-        assert_eq!(runs(), before, "a drained replica has run a job");
+        assert_eq!(blue_job_starts(), starts_before, "a drained replica has run a job");
+
         for replica in &blue {
-            let running = replica.node().metrics().jobs["sweep"].running;
-            assert_eq!((replica.app::<Keyed>().stats().unwrap().keys, running), (0, 0), "{replica:?}");
+            let running_jobs = replica.node().metrics().jobs["sweep"].running;
+            let hosted_keys = replica.app::<Keyed>().stats().unwrap().keys;
+            assert_eq!((hosted_keys, running_jobs), (0, 0), "{replica:?}");
             self.cluster.kill(0).await;
         }
     }
 
+    async fn deploy_with_outage(self: &Rc<Self>, outage: Outage, delay: Duration) {
+        let deploy = roll(&self.cluster, || self.healthy_release());
+        let interrupt = async {
+            sleep(delay).await;
+            let rng = &mut Xoshiro256PlusPlus::seed_from_u64(!self.cluster.seed());
+            self.traffic.inflict(&self.cluster, outage, rng).await;
+        };
+        tokio::join!(biased; deploy, interrupt);
+    }
+
+    async fn deploy_bad_release(self: &Rc<Self>, scenario: &Scenario) {
+        let trial = self.clone();
+        let release = scenario.release;
+        let is_faulty = scenario.crashes_or_hangs();
+
+        let app = async move |node: Cluster| {
+            trial.bad_replicas.borrow_mut().push(node.clone());
+            if is_faulty {
+                let id = node.view().local().id.clone();
+                trial.traffic.faulty.borrow_mut().push(id);
+            }
+
+            let startup = trial.clone().start_app(node.clone(), Some(release.login_options()));
+            match release {
+                NewRelease::FailsAtStartup(time) => return fail_startup(&node, time, startup).await,
+                NewRelease::NeverReady => never_ready(&node),
+                _ => {}
+            }
+            Ok(serve(&node, secs(2), startup).await)
+        };
+        self.cluster.failed_deploy(&scenario.deploy, app).await;
+    }
+
     async fn check_carts(&self, scenario: &Scenario) {
-        let (lost, counted) = (self.shop.audit(&self.cluster, KEYS).await, counted_losses(&self.cluster));
+        let lost = self.shop.audit(&self.cluster, KEYS).await;
+        let counted = counted_losses(&self.cluster);
         // The audit has created the closed carts again, and the statistics follow with a delay.
         sleep(secs(1)).await;
-        let (ledger, faulty) = (self.shop.ledger.borrow(), self.traffic.faulty.borrow());
-        assert_eq!(lost, 0, "carts were lost, such as {}", ledger.lost_keys[0]);
 
+        let ledger = self.shop.ledger.borrow();
+        assert_eq!(lost, 0, "carts were lost, such as {}", ledger.lost_keys[0]);
+        self.check_requests(scenario);
+        assert!(counted == 0 || ledger.may_diverge, "{counted} states were counted as lost");
+        self.check_backups();
+    }
+
+    /// Checks that only requests have failed that met a faulty replica, or the merge after a partition.
+    fn check_requests(&self, scenario: &Scenario) {
+        let faulty = self.traffic.faulty.borrow();
         let is_excused = |request: &UnknownOutcome| {
             let met_merge = scenario.may_split() && self.traffic.was_recovering(request.failed_at);
             met_merge || request.was_in_flight_at(&faulty)
         };
+
+        let ledger = self.shop.ledger.borrow();
         let unexcused = ledger.unknown_outcomes.iter().filter(|request| !is_excused(request));
         let failed: Vec<_> = unexcused.map(|request| &request.text).chain(&ledger.failed_requests).collect();
         assert!(failed.is_empty(), "{} requests failed, such as {}", failed.len(), failed[0]);
-        assert!(counted == 0 || ledger.may_diverge, "{counted} states were counted as lost");
+    }
 
+    /// Checks that the cluster has one actor for each key, and one backup unless there is only one replica.
+    fn check_backups(&self) {
         let replicas = self.cluster.replicas();
         let stats: Vec<_> = replicas.iter().map(|replica| replica.app::<Keyed>().stats().unwrap()).collect();
-        let (keys, backups) =
-            stats.iter().fold((0, 0), |sums, stats| (sums.0 + stats.keys, sums.1 + stats.backups));
-        assert_eq!((keys, backups), (KEYS, if replicas.len() > 1 { KEYS } else { 0 }), "{stats:?}");
+        let keys: usize = stats.iter().map(|stats| stats.keys).sum();
+        let backups: usize = stats.iter().map(|stats| stats.backups).sum();
+
+        let expected_backups = if replicas.len() > 1 { KEYS } else { 0 };
+        assert_eq!((keys, backups), (KEYS, expected_backups), "{stats:?}");
     }
 
     fn check_jobs(&self, scenario: &Scenario) {
@@ -274,10 +340,13 @@ impl Trial {
             let starts: u64 = self.bad_replicas.borrow().iter().map(job_starts).sum();
             assert_eq!(starts, 0, "a replica that was never ready has run a job");
         }
-        let (occurrences, now) = (self.occurrences.borrow(), self.cluster.now().duration_since(UNIX_EPOCH));
-        assert!(occurrences.last().unwrap() + JOB_PERIOD >= now.unwrap().as_secs(), "the job has stopped");
+
+        let occurrences = self.occurrences.borrow();
+        let next_occurrence = occurrences.last().unwrap() + JOB_PERIOD;
+        assert!(next_occurrence >= unix_seconds(self.cluster.now()), "the job has stopped");
         if !scenario.crashes_or_hangs() {
-            assert!(occurrences.windows(2).all(|pair| pair[1] == pair[0] + JOB_PERIOD), "{occurrences:?}");
+            let are_consecutive = occurrences.is_sorted_by(|previous, next| *next == previous + JOB_PERIOD);
+            assert!(are_consecutive, "{occurrences:?}");
         }
     }
 }
@@ -286,31 +355,32 @@ fn job_starts(node: &Cluster) -> u64 {
     node.metrics().jobs.values().map(|job| job.events["started"]).sum()
 }
 
+fn unix_seconds(time: SystemTime) -> u64 {
+    time.duration_since(UNIX_EPOCH).unwrap().as_secs()
+}
+
 async fn run(cluster: TestCluster) {
     let scenario = Scenario::draw(cluster.seed());
     narrate(|| format!("{scenario:?}"));
-    let (logins, occurrences, bad_replicas, traffic) = Default::default();
-    let shop = Shop::new(scenario.is_fenced);
-    shop.ledger.borrow_mut().has_backups = true;
-    shop.ledger.borrow_mut().may_diverge = scenario.may_split() && !scenario.is_fenced;
-    shop.has_no_job.set(scenario.has_outage());
-    let trial = Rc::new(Trial { cluster: cluster.clone(), shop, logins, occurrences, bad_replicas, traffic });
+    let trial = Trial::new(cluster.clone(), &scenario);
     cluster.start(scenario.replicas, trial.healthy_release()).await;
     trial.shop.fill(&cluster, KEYS).await;
 
-    let is_on = Rc::new(Cell::new(true));
+    let are_logins_on = Rc::new(Cell::new(true));
     if !scenario.has_outage() {
         trial.logins.fill(&cluster).await;
-        spawn(trial.logins.clone().send_traffic(cluster.clone(), is_on.clone()));
+        spawn(trial.logins.clone().send_traffic(cluster.clone(), are_logins_on.clone()));
     }
     trial.traffic.is_slow.set(scenario.has_slow_requests);
     spawn(trial.traffic.clone().run(cluster.clone(), trial.shop.clone()));
     sleep(secs(2)).await;
+
     trial.roll_out(&scenario).await;
-    is_on.set(false);
+    are_logins_on.set(false);
     trial.traffic.is_over.set(true);
-    sleep(LATEST_ALARM + secs(if scenario.crashes_or_hangs() || scenario.has_outage() { 20 } else { 3 }))
-        .await;
+    let recovery_time = if scenario.crashes_or_hangs() || scenario.has_outage() { secs(20) } else { secs(3) };
+    sleep(LATEST_ALARM + recovery_time).await;
+
     trial.check_carts(&scenario).await;
     if !scenario.has_outage() {
         trial.check_jobs(&scenario);

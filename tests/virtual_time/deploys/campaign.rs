@@ -11,7 +11,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use actix_memberlist::testing::{Deploy, DeployOrder, Replica, TestCluster};
-use actix_memberlist::{Config, LeaveReport};
+use actix_memberlist::{Cluster, Config, LeaveReport};
+use actix_memberlist_services::Keyed;
 use memberlist_tests::campaign::{by_tier, narrate, seeds, spawn};
 use memberlist_tests::{ms, secs};
 use rand::rngs::Xoshiro256PlusPlus;
@@ -40,7 +41,9 @@ pub(super) enum Load {
 struct Scenario {
     is_fenced: bool,
     replicas: usize,
+    /// The number of members that do not run the application.
     bystanders: usize,
+    /// The old and the new release.
     releases: (Release, Release),
     load: Load,
     hosting_delay: Duration,
@@ -53,8 +56,8 @@ impl Scenario {
     fn draw(rng: &mut Xoshiro256PlusPlus) -> Self {
         use Release::{Json, JsonWithNote, OtherLimits, Plain, Swapped};
         let replicas = *[1, 1, 2, 2, 2, 3, 3, 3, 3, 10].choose(rng).unwrap();
-        let loads =
-            [Load::Idle, Load::Steady, Load::Slow(ms(rng.random_range(50..2800))), Load::Blocking(ms(40))];
+        let slow_request_time = ms(rng.random_range(50..2800));
+        let loads = [Load::Idle, Load::Steady, Load::Slow(slow_request_time), Load::Blocking(ms(40))];
         let releases = [
             (Plain, Plain),
             (Json, JsonWithNote),
@@ -90,17 +93,21 @@ impl Scenario {
     /// Returns why this deploy may lose states, or `None` if it must not.
     fn excuse(&self, deploy: &Deploy) -> Option<&'static str> {
         // Actors get 60 % of the grace period. Requests still begin until the peers know of the leave.
-        let time = deploy.grace_period * 6 / 10 - ms(300);
-        let slowest = if let Load::Slow(slowest) = self.load { slowest } else { Duration::ZERO };
-        [
-            (self.has_crash, "a crash"),
-            (!self.are_types_compatible(deploy), "incompatible types"),
-            (stops_all_first(deploy, self.replicas), "no successor"),
-            (slowest > time, "a request outlasts the grace period"),
-            (self.hosting_delay > time + deploy.ready_delay, "the successor hosts too late"),
-        ]
-        .into_iter()
-        .find_map(|(applies, why)| applies.then_some(why))
+        let handoff_time = deploy.grace_period * 6 / 10 - ms(300);
+
+        if self.has_crash {
+            Some("a crash")
+        } else if !self.are_types_compatible(deploy) {
+            Some("incompatible types")
+        } else if stops_all_first(deploy, self.replicas) {
+            Some("no successor")
+        } else if matches!(self.load, Load::Slow(request_time) if request_time > handoff_time) {
+            Some("a request outlasts the grace period")
+        } else if self.hosting_delay > handoff_time + deploy.ready_delay {
+            Some("the successor hosts too late")
+        } else {
+            None
+        }
     }
 }
 
@@ -122,7 +129,9 @@ pub(super) async fn send_traffic(cluster: TestCluster, shop: Rc<Shop>, load: Loa
         };
         let ready: Vec<_> = cluster.replicas().into_iter().filter(Replica::is_ready).collect();
         if let Some(replica) = ready.choose(&mut rng) {
-            replica.spawn(shop.add(&replica.app(), rng.random_range(0..KEYS), work));
+            let key = rng.random_range(0..KEYS);
+            let request = shop.add(&replica.app(), key, work);
+            replica.spawn(request);
         }
         sleep(ms(rng.random_range(0..100))).await;
     }
@@ -137,72 +146,130 @@ struct Outcome {
     schedule: schedule_ledger::Outcome,
 }
 
+/// One scenario on a cluster whose replicas run the shop, shared values and a scheduled job.
+struct Trial {
+    cluster: TestCluster,
+    scenario: Scenario,
+    shop: Rc<Shop>,
+    values: Rc<Values>,
+    schedule: Rc<ScheduleLedger>,
+}
+
+impl Trial {
+    fn new(cluster: TestCluster, scenario: Scenario) -> Self {
+        let shop = Shop::new(scenario.is_fenced);
+        let values = Values::new(&cluster);
+        let schedule = ScheduleLedger::new(&cluster);
+        Self { cluster, scenario, shop, values, schedule }
+    }
+
+    fn app(&self, release: Release, version: Version) -> impl AsyncFn(Cluster) -> Keyed + use<> {
+        let shop = self.shop.app(release);
+        let shop_with_schedule = self.schedule.beside(shop);
+        self.values.beside(shop_with_schedule, version)
+    }
+
+    /// Starts the old release, and creates its carts and shared values.
+    async fn start_old_release(&self) {
+        let Self { cluster, scenario, shop, values, .. } = self;
+        let (old_release, _) = scenario.releases;
+        cluster.start_bystanders(scenario.bystanders.max(values.plan.bystanders)).await;
+        cluster.start(scenario.replicas, self.app(old_release, Version::Old)).await;
+        sleep(secs(3)).await;
+
+        shop.fill(cluster, KEYS).await;
+        values.fill().await;
+    }
+
+    async fn crash(&self, victim: usize) {
+        self.values.note_crash(&self.cluster.node(victim));
+        self.schedule.note_crash(&self.cluster.node(victim));
+        self.cluster.kill(victim).await;
+    }
+
+    async fn deploy_new_release(&self, deploy: &Deploy) -> Vec<LeaveReport> {
+        let Self { cluster, scenario, shop, values, schedule } = self;
+        let (_, new_release) = scenario.releases;
+        if new_release == Release::OtherLimits {
+            cluster
+                .configure(|builder| builder.config(Config { max_message_size: 1 << 20, ..Config::lan() }));
+        }
+        shop.hosting_delay.set(scenario.hosting_delay);
+        shop.job_panics.set(scenario.job_panics);
+        values.begin_deploy(deploy);
+        schedule.begin_deploy(deploy);
+
+        let reports = cluster.deploy(deploy, self.app(new_release, Version::New)).await;
+        narrate(|| format!("deployed: {reports:?}"));
+        reports
+    }
+
+    /// Checks the shared values, the carts and the jobs, right after the traffic has ended.
+    async fn audit(&self, deploy: &Deploy, reports: &[LeaveReport]) -> Outcome {
+        let Self { cluster, scenario, shop, values, schedule } = self;
+
+        // The audit must run before the latest writes expire.
+        sleep(ms(200)).await;
+        let values_outcome = values.audit(reports);
+
+        // After a crash, wait for the lease to expire and for the handoff to a dead successor to time out.
+        let settling_time = if scenario.has_crash { secs(45) } else { LATEST_ALARM };
+        sleep(settling_time).await;
+        let excuse = scenario.excuse(deploy);
+        let lost = shop.audit(cluster, KEYS).await;
+        assert!(lost == 0 || excuse.is_some(), "{lost} states were lost in a planned deploy");
+        assert_eq!(counted_losses(cluster), lost, "the loss counters differ from the ledger");
+        check_reports(scenario, deploy, reports, lost);
+        check_requests_and_job(scenario, deploy, shop);
+
+        if scenario.has_crash && cluster.replicas().len() == 1 {
+            // After a crash during a run, the job waits up to a minute for a second replica.
+            sleep(secs(60)).await;
+        }
+        let schedule_outcome = schedule.audit(reports);
+
+        Outcome { excuse, lost_states: lost, values: values_outcome, schedule: schedule_outcome }
+    }
+}
+
 async fn run(cluster: TestCluster) -> Outcome {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(!cluster.seed());
-    let scenario = Scenario::draw(&mut rng);
-    let shop = Shop::new(scenario.is_fenced);
-    let values = Values::new(&cluster);
-    let schedule = ScheduleLedger::new(&cluster);
-    let app = |release, version| values.beside(schedule.beside(shop.app(release)), version);
-    cluster.start_bystanders(scenario.bystanders.max(values.plan.bystanders)).await;
-    cluster.start(scenario.replicas, app(scenario.releases.0, Version::Old)).await;
-    sleep(secs(3)).await;
-    shop.fill(&cluster, KEYS).await;
-    values.fill().await;
+    let trial = Trial::new(cluster, Scenario::draw(&mut rng));
+    let Trial { cluster, scenario, shop, values, schedule } = &trial;
+    trial.start_old_release().await;
 
     let mut deploy = cluster.random_deploy();
     if rng.random_ratio(1, 25) {
         deploy.batch_size = usize::MAX;
     }
     narrate(|| format!("{scenario:?}\n{:?}\n{:?}\n{deploy:?}", values.plan, schedule.plan));
+
     let is_traffic_on = Rc::new(Cell::new(true));
     spawn(send_traffic(cluster.clone(), shop.clone(), scenario.load, is_traffic_on.clone()));
     spawn(values.clone().send_traffic(is_traffic_on.clone()));
     sleep(ms(rng.random_range(0..1000))).await;
+
     if scenario.has_crash {
         let victim = rng.random_range(0..scenario.replicas);
-        values.note_crash(&cluster.node(victim));
-        schedule.note_crash(&cluster.node(victim));
-        cluster.kill(victim).await;
+        trial.crash(victim).await;
     }
-    if scenario.releases.1 == Release::OtherLimits {
-        cluster.configure(|builder| builder.config(Config { max_message_size: 1 << 20, ..Config::lan() }));
-    }
-    shop.hosting_delay.set(scenario.hosting_delay);
-    shop.job_panics.set(scenario.job_panics);
-    values.begin_deploy(&deploy);
-    schedule.begin_deploy(&deploy);
-    let reports = cluster.deploy(&deploy, app(scenario.releases.1, Version::New)).await;
-    narrate(|| format!("deployed: {reports:?}"));
+    let reports = trial.deploy_new_release(&deploy).await;
     sleep(secs(4)).await;
     is_traffic_on.set(false);
-    // The audit must run before the latest writes expire.
-    sleep(ms(200)).await;
-    let outcome = values.audit(&reports);
-    // After a crash, wait for the lease to expire and for the handoff to a dead successor to time out.
-    sleep(if scenario.has_crash { secs(45) } else { LATEST_ALARM }).await;
 
-    let (excuse, lost) = (scenario.excuse(&deploy), shop.audit(&cluster, KEYS).await);
-    assert!(lost == 0 || excuse.is_some(), "{lost} states were lost in a planned deploy");
-    assert_eq!(counted_losses(&cluster), lost, "the loss counters differ from the ledger");
-    check_reports(&scenario, &deploy, &reports, lost);
-    check_requests_and_job(&scenario, &deploy, &shop);
-    if scenario.has_crash && cluster.replicas().len() == 1 {
-        // After a crash during a run, the job waits up to a minute for a second replica.
-        sleep(secs(60)).await;
-    }
-    let schedule = schedule.audit(&reports);
+    let outcome = trial.audit(&deploy, &reports).await;
     values.return_old_disks().await;
     values.run_outage(&deploy).await;
-    Outcome { excuse, lost_states: lost, values: outcome, schedule }
+    outcome
 }
 
 fn check_requests_and_job(scenario: &Scenario, deploy: &Deploy, shop: &Shop) {
+    let ledger = shop.ledger.borrow();
+    assert_eq!(ledger.running_jobs, 1, "the job does not run after the deploy");
+
     // If several hosts leave together, or no other host is available yet, a request may reach a host just as
     // it leaves.
     let may_meet_leave = deploy.batch_size > 1 || scenario.replicas == 1;
-    let ledger = shop.ledger.borrow();
-    assert_eq!(ledger.running_jobs, 1, "the job does not run after the deploy");
     let is_expected = |error: &&String| may_meet_leave && error.ends_with("the peer has left");
     let failed: Vec<_> = ledger.failed_requests.iter().filter(|error| !is_expected(error)).collect();
     assert!(scenario.excuse(deploy).is_some() || failed.is_empty(), "requests failed: {failed:?}");

@@ -6,7 +6,7 @@ use actix_memberlist::testing::{Deploy, StartupFault, TestCluster};
 use actix_memberlist_services::Keyed;
 use futures_util::future::join_all;
 use memberlist_tests::campaign::spawn;
-use memberlist_tests::{cluster_test, ms, secs};
+use memberlist_tests::{addr, cluster_test, ms, secs};
 use tokio::time::sleep;
 
 use super::shop::counted_losses;
@@ -99,30 +99,37 @@ async fn replica_that_starts_its_host_after_it_has_continued_alone_loses(cluster
     serve_alone_and_join(cluster, secs(20)).await;
 }
 
+/// Starts a third replica that cannot connect to its peers, and serves their keys alone before it joins. The
+/// states of the peers must win.
 async fn serve_alone_and_join(cluster: TestCluster, hosting_delay: std::time::Duration) {
     cluster.start(2, app(&None)).await;
-    let (workers, keys) = (cluster.app::<Keyed>(0), keys("key", 100));
+    let workers = cluster.app::<Keyed>(0);
+    let keys = keys("key", 100);
     for _ in 0..5 {
         count(&workers, &keys).await;
     }
-    let block = |is_blocked: bool| {
-        let link = is_blocked.then(|| Link { refuse: true, ..Link::default() });
-        for (old, new) in (0..2).map(|old| (cluster.replica(old).addr(), ([10, 0, 0, 3], 7946).into())) {
-            cluster.network().set_link(old, new, link.clone().unwrap_or_default());
-            cluster.network().set_link(new, old, link.clone().unwrap_or_default());
+
+    let new_addr = addr(2);
+    let set_links_of_new_replica = |link: Link| {
+        for number in 0..2 {
+            let old_addr = cluster.replica(number).addr();
+            cluster.network().set_link(old_addr, new_addr, link.clone());
+            cluster.network().set_link(new_addr, old_addr, link.clone());
         }
     };
-    block(true);
-    let meanwhile = async {
+    set_links_of_new_replica(Link { refuse: true, ..Link::default() });
+
+    let serve_alone = async {
         sleep(secs(25)).await;
         assert_eq!(count(&cluster.app(2), &keys).await, [1; 100]);
-        block(false);
+        set_links_of_new_replica(Link::default());
     };
-    let delayed = async move |node| {
+    let delayed_app = async move |node| {
         sleep(hosting_delay).await;
         app(&None)(node).await
     };
-    tokio::join!(cluster.start(1, delayed), meanwhile);
+    tokio::join!(cluster.start(1, delayed_app), serve_alone);
+
     sleep(secs(20)).await;
     assert_eq!(count(&workers, &keys).await, [6; 100]);
 }

@@ -13,11 +13,11 @@ use tokio::time::{Instant, sleep};
 /// An application that counts ten steps a second.
 async fn ticker(_: Cluster) -> Rc<Cell<u32>> {
     let steps = Rc::new(Cell::new(0));
-    let counted = steps.clone();
+    let counter = steps.clone();
     spawn(async move {
         loop {
             sleep(ms(100)).await;
-            counted.update(|steps| steps + 1);
+            counter.update(|steps| steps + 1);
         }
     });
     steps
@@ -31,7 +31,8 @@ fn names(cluster: &TestCluster) -> Vec<String> {
 async fn deploys_replace_replicas_in_the_given_order_and_with_the_given_names(cluster: TestCluster) {
     let members_at_start = Rc::new(RefCell::new(Vec::new()));
     let app = |version: u32| {
-        let (cluster, members_at_start) = (cluster.clone(), members_at_start.clone());
+        let cluster = cluster.clone();
+        let members_at_start = members_at_start.clone();
         async move |_| {
             members_at_start.borrow_mut().push(cluster.replicas().len());
             version
@@ -47,7 +48,8 @@ async fn deploys_replace_replicas_in_the_given_order_and_with_the_given_names(cl
     assert_eq!(names(&cluster), ["replica-4", "replica-5", "replica-6"]);
 
     let mut deploy = Deploy::default();
-    (deploy.order, deploy.rollback_halfway) = (DeployOrder::InPlace, true);
+    deploy.order = DeployOrder::InPlace;
+    deploy.rollback_halfway = true;
     assert_eq!(cluster.deploy(&deploy, app(3)).await.len(), 4);
     assert_eq!((versions(), members_at_start.take()), (vec![2; 3], vec![3; 4]));
     assert_eq!(names(&cluster), ["replica-6", "replica-4", "replica-5"]);
@@ -57,8 +59,10 @@ async fn deploys_replace_replicas_in_the_given_order_and_with_the_given_names(cl
 async fn startup_faults_delay_the_readiness_of_a_new_replica(cluster: TestCluster) {
     cluster.start(1, async |_| ()).await;
     for fault in [None, Some(StartupFault::Dial), Some(StartupFault::Lookup)] {
-        let (mut deploy, begin) = (Deploy::default(), Instant::now());
+        let mut deploy = Deploy::default();
         deploy.startup_fault = fault;
+
+        let begin = Instant::now();
         cluster.deploy(&deploy, async |_| ()).await;
         assert_eq!(begin.elapsed() > ms(500), fault.is_some(), "{fault:?}: {:?}", begin.elapsed());
     }
@@ -115,7 +119,8 @@ async fn advancing_the_clocks_keeps_their_offsets_and_fires_no_timer(cluster: Te
     cluster.start(3, ticker).await;
     cluster.set_clock(1, cluster.now() - secs(60));
     cluster.set_clock(2, cluster.now() + secs(5));
-    let (begin, steps) = (cluster.now(), cluster.app::<Rc<Cell<u32>>>(0));
+    let begin = cluster.now();
+    let steps = cluster.app::<Rc<Cell<u32>>>(0);
     steps.set(0);
 
     cluster.advance_clocks(secs(86_400));
@@ -124,7 +129,8 @@ async fn advancing_the_clocks_keeps_their_offsets_and_fires_no_timer(cluster: Te
     assert!((99..=101).contains(&steps.get()), "{steps:?}");
 
     cluster.start(1, ticker).await;
-    let (now, clocks) = (cluster.now(), [0, 1, 2, 3].map(|number| cluster.node(number).now()));
+    let now = cluster.now();
+    let clocks = [0, 1, 2, 3].map(|number| cluster.node(number).now());
     assert_eq!(clocks, [now, now - secs(60), now + secs(5), now]);
 }
 

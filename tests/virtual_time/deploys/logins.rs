@@ -51,9 +51,12 @@ impl Logins {
     }
 
     pub async fn fill(&self, cluster: &TestCluster) {
-        let map = self.ready(cluster).remove(0).1;
-        (0..EARLY_LOGINS).for_each(|user| map.insert(user, ()).unwrap());
+        let (_, map) = self.ready(cluster).remove(0);
+        for user in 0..EARLY_LOGINS {
+            map.insert(user, ()).unwrap();
+        }
         assert!(map.flush(FLUSH_TIMEOUT).await.is_complete());
+
         self.acknowledged.replace((0..EARLY_LOGINS).collect());
         self.next.set(EARLY_LOGINS);
     }
@@ -61,8 +64,12 @@ impl Logins {
     /// Logs in four users a second on the healthy replicas, while `is_on`.
     pub async fn send_traffic(self: Rc<Self>, cluster: TestCluster, is_on: Rc<Cell<bool>>) {
         while is_on.get() {
-            let (ready, user) = (self.ready(&cluster), self.next.replace(self.next.get() + 1));
-            if let Some((replica, map)) = ready.get(user as usize % ready.len().max(1)) {
+            let user = self.next.get();
+            self.next.set(user + 1);
+
+            let ready = self.ready(&cluster);
+            if !ready.is_empty() {
+                let (replica, map) = &ready[user as usize % ready.len()];
                 replica.spawn(self.clone().log_in(cluster.clone(), map.clone(), user));
             }
             sleep(ms(250)).await;
@@ -89,9 +96,11 @@ impl Logins {
 
     /// Checks that no login has failed, and that every healthy replica has all logins.
     pub fn audit(&self, cluster: &TestCluster) {
-        let (violations, acknowledged) = (self.violations.borrow(), self.acknowledged.borrow());
+        let violations = self.violations.borrow();
         assert!(violations.is_empty(), "{} violations, such as {}", violations.len(), violations[0]);
+        let acknowledged = self.acknowledged.borrow();
         assert!(acknowledged.len() > EARLY_LOGINS as usize + 5, "only {} logins", acknowledged.len());
+
         let ready = self.ready(cluster);
         assert_eq!(ready.len(), cluster.replicas().len());
         for (replica, map) in ready {

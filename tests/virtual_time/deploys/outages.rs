@@ -10,7 +10,7 @@ use actix_memberlist::testing::{Replica, TestCluster};
 use actix_memberlist::{Cluster, NodeId, View};
 use actix_memberlist_services::Keyed;
 use futures_util::FutureExt;
-use futures_util::future::{AbortHandle, abortable};
+use futures_util::future::{AbortHandle, LocalBoxFuture, abortable};
 use memberlist_tests::{ms, secs};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::IndexedRandom;
@@ -31,6 +31,16 @@ pub enum Outage {
     Killed,
     Unplugged(Duration),
     Paused(Duration),
+}
+
+/// Returns whether `victim` and each replica see each other as alive.
+fn has_rejoined(cluster: &TestCluster, victim: &Replica) -> bool {
+    let knows = |view: &View, other: &View| view.alive().any(|member| member.id == other.local().id);
+    let victim_view = victim.node().view();
+    cluster.replicas().iter().all(|replica| {
+        let view = replica.node().view();
+        knows(&view, &victim_view) && knows(&victim_view, &view)
+    })
 }
 
 /// A load balancer with clients that add to carts, read them and close them.
@@ -57,20 +67,35 @@ impl Traffic {
                 |replica: &Replica| replica.is_ready() && self.unreachable.get() != Some(replica.addr());
             let usable: Vec<_> = cluster.replicas().into_iter().filter(is_usable).collect();
             if let Some(replica) = usable.choose(&mut rng) {
-                let keys = if rng.random_ratio(1, 4) { HOT_KEYS } else { KEYS };
-                let (carts, key) = (replica.app(), rng.random_range(0..keys));
-                let (request, handle) = abortable(match (rng.random_range(0..10), self.is_slow.get()) {
-                    (0, false) => shop.close(&carts, key).boxed_local(),
-                    (0..3, true) => {
-                        shop.add(&carts, key, Work::Slow(ms(rng.random_range(0..1500)))).boxed_local()
-                    }
-                    (0..7, _) => shop.add(&carts, key, Work::Quick).boxed_local(),
-                    _ => shop.look(&carts, key).boxed_local(),
-                });
+                let request = self.draw_request(&shop, &replica.app(), &mut rng);
+                let (request, handle) = abortable(request);
                 self.in_flight.borrow_mut().push((replica.addr(), handle));
                 replica.spawn(request.map(drop));
             }
-            sleep(ms(rng.random_range(0..if self.is_dense.get() { 2 } else { 100 }))).await;
+
+            let max_pause = if self.is_dense.get() { 2 } else { 100 };
+            sleep(ms(rng.random_range(0..max_pause))).await;
+        }
+    }
+
+    fn draw_request(
+        &self,
+        shop: &Rc<Shop>,
+        carts: &Keyed,
+        rng: &mut Xoshiro256PlusPlus,
+    ) -> LocalBoxFuture<'static, ()> {
+        let key_count = if rng.random_ratio(1, 4) { HOT_KEYS } else { KEYS };
+        let key = rng.random_range(0..key_count);
+
+        let is_slow = self.is_slow.get();
+        match rng.random_range(0..10) {
+            0 if !is_slow => shop.close(carts, key).boxed_local(),
+            0..3 if is_slow => {
+                let duration = ms(rng.random_range(0..1500));
+                shop.add(carts, key, Work::Slow(duration)).boxed_local()
+            }
+            0..7 => shop.add(carts, key, Work::Quick).boxed_local(),
+            _ => shop.look(carts, key).boxed_local(),
         }
     }
 
@@ -81,14 +106,16 @@ impl Traffic {
         let number = rng.random_range(0..cluster.replicas().len());
         let victim = cluster.replica(number);
         self.faulty.borrow_mut().push(victim.node().view().local().id.clone());
+
         // The clients of that replica get no response.
         self.unreachable.set(Some(victim.addr()));
-        self.in_flight
-            .take()
-            .into_iter()
-            .filter(|(addr, _)| *addr == victim.addr())
-            .for_each(|(_, request)| request.abort());
+        for (addr, request) in self.in_flight.take() {
+            if addr == victim.addr() {
+                request.abort();
+            }
+        }
         self.is_dense.set(false);
+
         match outage {
             Outage::Killed => cluster.kill(number).await,
             Outage::Paused(time) => cluster.pause(number, time).await,
@@ -100,18 +127,10 @@ impl Traffic {
         }
         let outage_end = Instant::now();
 
-        // Until the replica has found its peers again, requests to it would make the outage a partition.
-        let has_rejoined = || {
-            let (replicas, own) = (cluster.replicas(), victim.node().view());
-            let knows = |view: &View, other: &View| view.alive().any(|member| member.id == other.local().id);
-            replicas
-                .iter()
-                .map(|replica| replica.node().view())
-                .all(|view| knows(&view, &own) && knows(&own, &view))
-        };
         // The replica may still declare its peers dead just after the outage.
         sleep(secs(5)).await;
-        while victim.node().is_running() && !has_rejoined() {
+        // Until the replica has found its peers again, requests to it would make the outage a partition.
+        while victim.node().is_running() && !has_rejoined(cluster, &victim) {
             sleep(ms(100)).await;
         }
         self.unreachable.set(None);

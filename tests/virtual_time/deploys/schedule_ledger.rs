@@ -113,7 +113,9 @@ impl ScheduleLedger {
         async move |node| {
             let result = app(node.clone()).await;
             let services = Services::start(&node).await.unwrap();
-            let (this, delay) = (this.clone(), this.scheduling_delay.get());
+
+            let this = this.clone();
+            let delay = this.scheduling_delay.get();
             if delay.is_zero() {
                 this.schedule(&services, node).await;
             } else {
@@ -167,15 +169,19 @@ impl ScheduleLedger {
     /// Compares the runs with the schedule, the counters and the leave reports, well after the deploy.
     pub fn audit(&self, reports: &[LeaveReport]) -> Outcome {
         self.runs.assert_never_early_and_tokens_increase();
-        let (overlaps, mut repeats) = (self.runs.overlaps(), self.runs.repeats());
+        let overlaps = self.runs.overlaps();
         assert!(overlaps.is_empty(), "scheduled runs overlap: {overlaps:#?}");
+        let mut repeats = self.runs.repeats();
         repeats.retain(|(first, _)| !self.ended_just_before_crash(first));
         assert!(repeats.is_empty(), "complete runs were repeated: {repeats:#?}");
 
-        let (missed, excuse) = (self.missed_occurrences(), self.excuse.get());
+        let missed = self.missed_occurrences();
+        let excuse = self.excuse.get();
         assert!(missed.is_empty() || excuse.is_some(), "a planned deploy skipped {missed:?}");
+
         let skipped = self.counted_skips();
-        if reports.iter().any(|report| report.lost_maps.iter().any(|name| name == RECORD)) {
+        let is_record_lost = reports.iter().flat_map(|report| &report.lost_maps).any(|name| name == RECORD);
+        if is_record_lost {
             assert!(excuse.is_some() && !self.plan.has_lease_store, "a leave reports the record as lost");
             // The successor treats the schedule as new, so only the report accounts for the gap.
             assert!(skipped <= missed.len() as u64, "{skipped} skips were counted, for {missed:?}");
@@ -188,6 +194,7 @@ impl ScheduleLedger {
             );
             assert_eq!(skipped, missed.len() as u64, "the skip counters differ from the ledger: {missed:?}");
         }
+
         let interrupted_runs = self.runs.count(Ending::Interrupted);
         Outcome { excuse, missed_occurrences: missed.len() as u64, interrupted_runs }
     }
@@ -204,10 +211,14 @@ impl ScheduleLedger {
         let period = self.plan.period;
         let completed: Vec<_> = self.runs.completed().into_iter().map(unix_seconds).collect();
         assert!(completed.iter().all(|time| time % period == 0), "not on the schedule: {completed:?}");
-        let (last, now) = (*completed.last().expect("no run is complete"), unix_seconds(self.cluster.now()));
+
+        let last = *completed.last().expect("no run is complete");
+        let now = unix_seconds(self.cluster.now());
         assert!(now - last < 2 * period, "the job is behind after the deploy: {last} at {now}");
+
         let first_run = unix_seconds(self.runs.runs()[0].occurrence);
-        let first = first_run.min((unix_seconds(self.deploy_start.get()) / period + 1) * period);
+        let first_in_deploy = (unix_seconds(self.deploy_start.get()) / period + 1) * period;
+        let first = first_run.min(first_in_deploy);
         (first..last).step_by(period as usize).filter(|time| !completed.contains(time)).collect()
     }
 

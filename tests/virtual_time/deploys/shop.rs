@@ -39,6 +39,7 @@ pub enum Work {
 #[rtype(result = "u64")]
 pub struct Add(u64, Work);
 
+/// Returns the number of the cart and its items.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "(u64, Vec<u64>)")]
 pub struct Look;
@@ -58,6 +59,7 @@ struct Saved {
     items: Vec<u64>,
 }
 
+/// The state type of [`Release::Swapped`], which is incompatible with [`Saved`].
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "shop.cart/1")]
@@ -67,6 +69,7 @@ struct Swapped {
     items: Vec<u64>,
 }
 
+/// The state type of [`Release::JsonWithNote`].
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "shop.cart/1")]
@@ -91,6 +94,40 @@ pub enum Release {
     Kept,
 }
 
+impl Release {
+    /// Sets the state type and the limits of the carts.
+    fn configure(self, carts: KeyedBuilder<Cart>) -> KeyedBuilder<Cart> {
+        match self {
+            Self::Plain => carts.hand_over(Cart::save, Cart::restore),
+            Self::Swapped => carts.hand_over(
+                |cart| {
+                    let Saved { number, alarm, items } = cart.save();
+                    Swapped { alarm, number, items }
+                },
+                |cart, Swapped { alarm, number, items }| cart.restore(Saved { number, alarm, items }),
+            ),
+            Self::Json => carts.hand_over(|cart| Json(cart.save()), |cart, Json(saved)| cart.restore(saved)),
+            Self::JsonWithNote => carts
+                .hand_over(
+                    |cart| Json(WithNote { note: Some("gift".into()), saved: cart.save() }),
+                    |cart, Json(WithNote { saved, .. })| cart.restore(saved),
+                )
+                .migrate_from(|saved: Saved| Json(WithNote { note: None, saved })),
+            Self::OtherLimits => {
+                carts.hand_over(Cart::save, Cart::restore).idle(secs(7200)).stop_within(secs(20))
+            }
+            Self::Kept => {
+                let restore = |cart: &mut Cart, saved: Option<Saved>| {
+                    if let Some(saved) = saved {
+                        cart.restore(saved);
+                    }
+                };
+                carts.keep_state_with(|cart| cart.saved.clone(), restore).state_kind(Saved::KIND)
+            }
+        }
+    }
+}
+
 /// The settings that all replicas of a run share, and their ledger.
 #[derive(Default)]
 pub struct Shop {
@@ -103,7 +140,8 @@ pub struct Shop {
     /// Whether the replicas run no job. Without a lease store, an outage can make a job run twice.
     pub has_no_job: Cell<bool>,
     pub ledger: RefCell<Ledger>,
-    next_item: Cell<u64>,
+    /// The number of the next request. An added item has the number of its request.
+    next_request: Cell<u64>,
 }
 
 impl Shop {
@@ -116,21 +154,24 @@ impl Shop {
         let shop = self.clone();
         async move |node| {
             let services = Services::start(&node).await.unwrap();
-            let (carts, delay) = (shop.carts(&services, &node, release), shop.hosting_delay.get());
+            let carts = shop.carts(&services, &node, release);
             if !shop.has_no_job.get() {
                 spawn(shop.clone().run_job(services.clone()));
             }
+
+            let delay = shop.hosting_delay.get();
             if delay.is_zero() {
                 return carts.start().unwrap();
             }
-            // The replica may have left by then.
+            // The result of this start is ignored, because the replica may have left by then.
             spawn(sleep(delay).map(|()| carts.start()));
             services.keys("cart")
         }
     }
 
     fn carts(self: &Rc<Self>, services: &Services, node: &Cluster, release: Release) -> KeyedBuilder<Cart> {
-        let (shop, node) = (self.clone(), node.clone());
+        let shop = self.clone();
+        let node = node.clone();
         let new_cart = move |key| Ok(Cart { key, node: node.clone(), shop: shop.clone(), saved: None });
         let carts = match &self.lease_store {
             None => services.keyed("cart", async move |key| new_cart(key)),
@@ -138,42 +179,17 @@ impl Shop {
                 services.fenced(lease_store.clone()).keyed("cart", async move |key, _| new_cart(key))
             }
         };
+
         let carts = carts
             .handles::<Add>()
             .handles::<Look>()
             .handles::<Close>()
             .idle(secs(86_400))
             .resume_after_move();
-        match release {
-            Release::Plain => carts.hand_over(Cart::save, Cart::restore),
-            Release::Kept => carts
-                .keep_state_with(
-                    |cart| cart.saved.clone(),
-                    |cart, saved| saved.into_iter().for_each(|saved| cart.restore(saved)),
-                )
-                .state_kind(Saved::KIND),
-            Release::OtherLimits => {
-                carts.hand_over(Cart::save, Cart::restore).idle(secs(7200)).stop_within(secs(20))
-            }
-            Release::Swapped => carts.hand_over(
-                |cart| {
-                    let Saved { number, alarm, items } = cart.save();
-                    Swapped { alarm, number, items }
-                },
-                |cart, Swapped { alarm, number, items }| cart.restore(Saved { number, alarm, items }),
-            ),
-            Release::Json => {
-                carts.hand_over(|cart| Json(cart.save()), |cart, Json(saved)| cart.restore(saved))
-            }
-            Release::JsonWithNote => carts
-                .hand_over(
-                    |cart| Json(WithNote { note: Some("gift".into()), saved: cart.save() }),
-                    |cart, Json(WithNote { saved, .. })| cart.restore(saved),
-                )
-                .migrate_from(|saved: Saved| Json(WithNote { note: None, saved })),
-        }
+        release.configure(carts)
     }
 
+    /// Competes for the singleton job, which runs forever unless it panics.
     async fn run_job(self: Rc<Self>, services: Services) {
         let job = async || {
             let _run = JobRun::begin(&self);
@@ -184,6 +200,7 @@ impl Shop {
             }
             std::future::pending::<()>().await;
         };
+
         let _stopped = match &self.lease_store {
             None => services.while_claimed("sweep", job).await,
             Some(lease_store) => {
@@ -194,24 +211,33 @@ impl Shop {
 
     /// Adds a new item to a cart, and records the outcome.
     pub fn add(self: &Rc<Self>, carts: &Keyed, key: usize, work: Work) -> impl Future<Output = ()> + use<> {
-        let item = self.next_item.replace(self.next_item.get() + 1);
+        let item = self.take_request_number();
         self.ask(carts, key, Add(item, work), move |ledger, number| ledger.saw(item, number, [item]))
     }
 
     /// Reads a cart. What it shows must never be lost.
     pub fn look(self: &Rc<Self>, carts: &Keyed, key: usize) -> impl Future<Output = ()> + use<> {
-        let request = self.next_item.replace(self.next_item.get() + 1);
+        let request = self.take_request_number();
         self.ask(carts, key, Look, move |ledger, (number, items)| ledger.saw(request, number, items))
     }
 
+    /// Stops a cart for good. No later request may reach that cart.
     pub fn close(self: &Rc<Self>, carts: &Keyed, key: usize) -> impl Future<Output = ()> + use<> {
-        let (shop, request) = (self.clone(), self.next_item.replace(self.next_item.get() + 1));
+        let shop = self.clone();
+        let request = self.take_request_number();
         self.ask(carts, key, Close, move |ledger, number| {
             ledger.saw(request, number, []);
-            ledger.carts[number as usize].closed = Some(shop.next_item.get());
+            ledger.carts[number as usize].closed = Some(shop.next_request.get());
         })
     }
 
+    fn take_request_number(&self) -> u64 {
+        let number = self.next_request.get();
+        self.next_request.set(number + 1);
+        number
+    }
+
+    /// Sends a request to a cart. The future passes the response to `record`, or records the failure.
     fn ask<M: PeerMessage + Sync, R: FnOnce(&mut Ledger, M::Result)>(
         self: &Rc<Self>,
         carts: &Keyed,
@@ -219,45 +245,44 @@ impl Shop {
         request: M,
         record: R,
     ) -> impl Future<Output = ()> + use<M, R> {
-        let (shop, key) = (self.clone(), format!("user-{key}"));
+        let shop = self.clone();
+        let key = format!("user-{key}");
         let cart = carts.at(&key);
         let response = cart.ask(&request, secs(30));
+
         async move {
-            let (mut response, mut hosts) = (pin!(response), Vec::<NodeId>::new());
+            // While the response is pending, collect the replicas at which the request may be in flight.
+            let mut response = pin!(response);
+            let mut hosts = Vec::new();
             let result = loop {
-                hosts.extend(
-                    cart.node().into_iter().chain(shop.ledger.borrow().busy_hosts.get(&key).cloned()),
-                );
+                hosts.extend(cart.node());
+                hosts.extend(shop.ledger.borrow().busy_hosts.get(&key).cloned());
                 hosts.dedup();
                 if let Ok(result) = timeout(ms(50), &mut response).await {
                     break result;
                 }
             };
             hosts.extend(cart.node());
-            let ledger = &mut *shop.ledger.borrow_mut();
+
             match result {
-                Ok(result) => record(ledger, result),
-                // The caller's own replica is shutting down. A real service finishes its requests before it
-                // leaves.
-                Err(
-                    KeyedError::Unknown(AskError::NotSent(NotSent::Unknown(Cause::Stopped)))
-                    | KeyedError::Never(NotHandled::Link(
-                        AskError::Send(SendError::Leaving | SendError::Stopped)
-                        | AskError::NotSent(NotSent::Never(Cause::Stopped)),
-                    )),
-                ) => {}
-                Err(error) if ledger.has_backups && error.is_outcome_unknown() => {
-                    let is_host_dead =
-                        error == KeyedError::Unknown(AskError::NotSent(NotSent::Unknown(Cause::PeerDead)));
-                    ledger.unknown_outcomes.push(UnknownOutcome {
-                        text: format!("{key}: {error}"),
-                        hosts,
-                        is_host_dead,
-                        failed_at: Instant::now(),
-                    });
-                }
-                Err(error) => ledger.failed_requests.push(format!("{key}: {error}")),
+                Ok(response) => record(&mut shop.ledger.borrow_mut(), response),
+                // A real service finishes its requests before it leaves.
+                Err(error) if is_caller_stopping(&error) => {}
+                Err(error) => shop.record_failure(&key, &error, hosts),
             }
+        }
+    }
+
+    fn record_failure(&self, key: &str, error: &KeyedError, hosts: Vec<NodeId>) {
+        let mut ledger = self.ledger.borrow_mut();
+        let text = format!("{key}: {error}");
+        if ledger.has_backups && error.is_outcome_unknown() {
+            let is_host_dead =
+                *error == KeyedError::Unknown(AskError::NotSent(NotSent::Unknown(Cause::PeerDead)));
+            let outcome = UnknownOutcome { text, hosts, is_host_dead, failed_at: Instant::now() };
+            ledger.unknown_outcomes.push(outcome);
+        } else {
+            ledger.failed_requests.push(text);
         }
     }
 
@@ -270,28 +295,56 @@ impl Shop {
 
     /// Reads the first `keys` carts, and checks them against the ledger. Returns the number of lost carts.
     pub async fn audit(&self, cluster: &TestCluster, keys: usize) -> u64 {
-        // A cart that starts only now has a timer that is overdue, and has not fired.
-        let (carts, now) = (cluster.app::<Keyed>(0), cluster.now() - ms(100));
-        let alarms: Vec<_> = self.ledger.borrow().carts.iter().map(|cart| cart.alarms).collect();
-        let looks =
-            join_all((0..keys).map(|key| carts.at(&format!("user-{key}")).ask(&Look, secs(30)))).await;
-        let survivors: BTreeMap<_, _> = looks.into_iter().map(Result::unwrap).collect();
+        // A cart that starts only now has a timer that is overdue, and has not fired. The comparison therefore
+        // uses the time and the timer counts from before the reads.
+        let audit_time = cluster.now() - ms(100);
+        let alarm_counts: Vec<_> = self.ledger.borrow().carts.iter().map(|cart| cart.alarms).collect();
+
+        let carts = cluster.app::<Keyed>(0);
+        let reads = (0..keys).map(|key| carts.at(&format!("user-{key}")).ask(&Look, secs(30)));
+        let responses = join_all(reads).await;
+        let survivors: BTreeMap<_, _> = responses.into_iter().map(Result::unwrap).collect();
+
         let mut ledger = self.ledger.borrow_mut();
-        ledger.carts.iter_mut().zip(alarms).for_each(|(cart, before)| cart.alarms = before);
-        let lost = ledger.compare(&survivors, now);
-        assert!(ledger.violations.is_empty(), "{:#?}", &ledger.violations[..ledger.violations.len().min(3)]);
+        for (cart, alarm_count) in ledger.carts.iter_mut().zip(alarm_counts) {
+            cart.alarms = alarm_count;
+        }
+        let lost = ledger.compare(&survivors, audit_time);
+
+        let first_violations: Vec<_> = ledger.violations.iter().take(3).collect();
+        assert!(first_violations.is_empty(), "{first_violations:#?}");
         lost
+    }
+}
+
+/// Returns whether a request has failed because the caller's own replica is shutting down.
+fn is_caller_stopping(error: &KeyedError) -> bool {
+    match error {
+        KeyedError::Unknown(error) => matches!(error, AskError::NotSent(NotSent::Unknown(Cause::Stopped))),
+        KeyedError::Never(NotHandled::Link(error)) => matches!(
+            error,
+            AskError::Send(SendError::Leaving | SendError::Stopped)
+                | AskError::NotSent(NotSent::Never(Cause::Stopped))
+        ),
+        _ => false,
     }
 }
 
 /// Returns the number of states that all replicas, including those that have ended, have counted as lost.
 pub fn counted_losses(cluster: &TestCluster) -> u64 {
-    let metrics =
-        cluster.all_replicas().into_iter().flat_map(|replica| replica.node().metrics().keyed.into_values());
-    metrics.flat_map(|keyed| keyed.lost_states.into_values()).sum()
+    let mut losses = 0;
+    for replica in cluster.all_replicas() {
+        for keyed in replica.node().metrics().keyed.values() {
+            losses += keyed.lost_states.values().sum::<u64>();
+        }
+    }
+    losses
 }
 
-struct JobRun<'a>(&'a Shop);
+/// A guard that counts a run of the singleton job in the ledger.
+struct JobRun<'a> {
+    shop: &'a Shop,
+}
 
 impl<'a> JobRun<'a> {
     fn begin(shop: &'a Shop) -> Self {
@@ -301,13 +354,13 @@ impl<'a> JobRun<'a> {
         if ledger.running_jobs > 1 {
             ledger.violations.push("the job runs on two replicas".into());
         }
-        Self(shop)
+        Self { shop }
     }
 }
 
 impl Drop for JobRun<'_> {
     fn drop(&mut self) {
-        self.0.ledger.borrow_mut().running_jobs -= 1;
+        self.shop.ledger.borrow_mut().running_jobs -= 1;
     }
 }
 
@@ -328,6 +381,34 @@ impl Cart {
         self.state().clone()
     }
 
+    /// Adds an item, and returns the number of the cart.
+    fn add(&mut self, item: u64) -> u64 {
+        let state = self.state();
+        state.items.push(item);
+        state.number
+    }
+
+    /// Enters a new cart in the ledger, and returns its first state.
+    fn create_state(&self, now: SystemTime) -> Saved {
+        let mut ledger = self.shop.ledger.borrow_mut();
+        let number = ledger.carts.len() as u64;
+        // The timers are spread over 16 delays.
+        let alarm_due = now + LATEST_ALARM / 16 * (1 + number as u32 % 16);
+        ledger.carts.push(CartRecord {
+            key: self.key.to_string(),
+            items: BTreeSet::new(),
+            alarm_due,
+            alarms: 0,
+            is_seen: false,
+            may_be_closed: false,
+            closed: None,
+            may_come_back: false,
+        });
+
+        let alarm = alarm_due.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_millis() as u64;
+        Saved { number, alarm, items: Vec::new() }
+    }
+
     fn fire_alarm(&mut self) {
         self.state().alarm = 0;
 
@@ -340,7 +421,8 @@ impl Cart {
 
     fn restore(&mut self, saved: Saved) {
         let mut ledger = self.shop.ledger.borrow_mut();
-        if ledger.carts.get(saved.number as usize).is_some_and(|cart| cart.key == *self.key) {
+        let is_own_state = ledger.carts.get(saved.number as usize).is_some_and(|cart| cart.key == *self.key);
+        if is_own_state {
             self.saved = Some(saved);
         } else {
             ledger.violations.push(format!("{} is restored with the wrong value {}", self.key, saved.number));
@@ -353,26 +435,15 @@ impl Actor for Cart {
 
     fn started(&mut self, ctx: &mut Context<Self>) {
         let now = self.node.now();
-        let saved = self.saved.get_or_insert_with(|| {
-            let mut ledger = self.shop.ledger.borrow_mut();
-            let number = ledger.carts.len() as u64;
-            let alarm_due = now + LATEST_ALARM / 16 * (1 + number as u32 % 16);
-            ledger.carts.push(CartRecord {
-                key: self.key.to_string(),
-                items: BTreeSet::new(),
-                alarm_due,
-                alarms: 0,
-                is_seen: false,
-                may_be_closed: false,
-                closed: None,
-                may_come_back: false,
-            });
-            let alarm = alarm_due.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_millis() as u64;
-            Saved { number, alarm, items: Vec::new() }
-        });
-        if saved.alarm > 0 {
-            let due = SystemTime::UNIX_EPOCH + ms(saved.alarm);
-            ctx.run_later(due.duration_since(now).unwrap_or_default(), |cart, _| cart.fire_alarm());
+        if self.saved.is_none() {
+            self.saved = Some(self.create_state(now));
+        }
+
+        let alarm = self.state().alarm;
+        if alarm > 0 {
+            let due = SystemTime::UNIX_EPOCH + ms(alarm);
+            let delay = due.duration_since(now).unwrap_or_default();
+            ctx.run_later(delay, |cart, _| cart.fire_alarm());
         }
     }
 }
@@ -381,22 +452,20 @@ impl Handler<Add> for Cart {
     type Result = ActorResponse<Self, u64>;
 
     fn handle(&mut self, Add(item, work): Add, _: &mut Context<Self>) -> Self::Result {
-        let add = move |cart: &mut Self| {
-            cart.state().items.push(item);
-            cart.state().number
-        };
         match work {
-            Work::Quick => {}
-            Work::Blocking(time) => block_thread(time),
+            Work::Quick => ActorResponse::reply(self.add(item)),
+            Work::Blocking(time) => {
+                block_thread(time);
+                ActorResponse::reply(self.add(item))
+            }
             Work::Slow(time) => {
                 let host = self.node.view().local().id.clone();
                 self.shop.ledger.borrow_mut().busy_hosts.insert(self.key.to_string(), host);
-                return ActorResponse::r#async(
-                    sleep(time).into_actor(self).map(move |(), cart, _| add(cart)),
-                );
+
+                let response = sleep(time).into_actor(self).map(move |(), cart, _| cart.add(item));
+                ActorResponse::r#async(response)
             }
         }
-        ActorResponse::reply(add(self))
     }
 }
 

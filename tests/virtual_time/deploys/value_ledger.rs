@@ -95,7 +95,8 @@ impl ValueLedger {
         found: Option<u64>,
         now: SystemTime,
     ) -> Option<SystemTime> {
-        let (expired_before, writes) = (self.expired_before(copy, now), self.writes.entry(key).or_default());
+        let expired_before = self.expired_before(copy, now);
+        let writes = self.writes.entry(key).or_default();
         let CopyRecord { name, oldest_allowed, shown, .. } = &mut self.copies[copy];
         let Some(value) = found else {
             if let Some(time) = shown.remove(&key) {
@@ -103,9 +104,10 @@ impl ValueLedger {
             }
             return None;
         };
-        let mut report = |what| {
-            self.violations
-                .push(format!("{name} has {what} under key {key} at {now:?}: {value} of {writes:?}"))
+
+        let mut report = |problem| {
+            let violation = format!("{name} has {problem} under key {key} at {now:?}: {value} of {writes:?}");
+            self.violations.push(violation);
         };
         let Some(&Write { time, .. }) = writes.iter().rfind(|write| write.value == found) else {
             report("a value that nobody wrote");
@@ -114,7 +116,9 @@ impl ValueLedger {
         if Some(time) < expired_before {
             report("an expired value");
         }
-        if Some(time) < oldest_allowed.insert(key, time) {
+
+        let previous_oldest_allowed = oldest_allowed.insert(key, time);
+        if Some(time) < previous_oldest_allowed {
             report("a resurrected value");
         }
         shown.insert(key, time);

@@ -193,7 +193,9 @@ impl Value {
     }
 
     fn forbid(&self, when: &str, losses: impl IntoIterator<Item = Loss>) {
-        losses.into_iter().for_each(|loss| self.fail(format!("{when}, {}", loss.text)));
+        for loss in losses {
+            self.fail(format!("{when}, {}", loss.text));
+        }
     }
 
     fn is_named_in(&self, reports: &[LeaveReport]) -> bool {
@@ -254,7 +256,9 @@ impl Values {
         let this = self.clone();
         async move |node| {
             let result = app(node.clone()).await;
-            let (this, delay) = (this.clone(), this.opening_delay.get());
+
+            let this = this.clone();
+            let delay = this.opening_delay.get();
             let files = this.mount_disk(&node);
             let open_all = async move {
                 let values = this.values.iter().zip(files);
@@ -284,16 +288,19 @@ impl Values {
     }
 
     async fn open(&self, value: &Value, node: &Cluster, version: Version, file: MemoryStore) {
-        let (ttl, mut options) = (value.settings.ttls[version as usize], MapOptions::new());
+        let ttl = value.settings.ttls[version as usize];
+        let mut options = MapOptions::new();
         if let Some(ttl) = ttl {
             options = options.ttl(ttl);
         }
         if value.settings.is_persisted {
             options = options.persist_in_memory(file);
         }
+
         let expired_before =
             |copy: &OpenCopy| value.ledger.borrow().expired_before(copy.number, self.cluster.now());
         let expired_everywhere = value.running().iter().map(expired_before).min().flatten();
+
         let name = format!("{} on {}", value.name, node.view().local().id);
         let handle = match Handle::open(node, value.settings.kind, &value.name, options).await {
             Ok(handle) => handle,
@@ -301,15 +308,21 @@ impl Values {
             Err(error) => return value.fail(format!("cannot open {name}: {error}")),
         };
         narrate(|| format!("{name} is open: {version:?}, {:?}", handle.sync_state()));
+
         let mut record = CopyRecord::default();
-        (record.name, record.ttl) = (name, ttl);
+        record.name = name;
+        record.ttl = ttl;
         let is_filled = handle.sync_state() == SyncState::Synced && self.excuse.get().is_none();
-        record.filled_after = expired_everywhere.filter(|_| is_filled);
+        if is_filled {
+            record.filled_after = expired_everywhere;
+        }
         let number = value.ledger.borrow().copies.len();
         value.ledger.borrow_mut().copies.push(record);
+
         let copy = OpenCopy { number, node: node.clone(), handle };
         value.copies.borrow_mut().push(copy.clone());
-        let losses = self.check_all(value, &copy, self.required_of(&copy, Required::Nothing));
+        let required = self.required_of(&copy, Required::Nothing);
+        let losses = self.check_all(value, &copy, required);
         value.forbid("after the opening", losses);
     }
 
@@ -324,7 +337,8 @@ impl Values {
     }
 
     fn check(&self, value: &Value, copy: &OpenCopy, key: u32, required: Required) -> Option<Loss> {
-        let (found, mut ledger) = (copy.handle.get(key), value.ledger.borrow_mut());
+        let found = copy.handle.get(key);
+        let mut ledger = value.ledger.borrow_mut();
         match value.settings.kind {
             Kind::Counter => ledger.check_sum(copy.number, found.unwrap(), required).err(),
             _ => ledger.check_lookup(copy.number, key, found, required, self.cluster.now()).err(),
@@ -339,7 +353,10 @@ impl Values {
 
     /// Writes or removes a new or an existing key. Returns the key if the write was acknowledged.
     fn write(&self, value: &Value, copy: &OpenCopy) -> Option<u32> {
-        let (mut rng, number) = (self.rng.borrow_mut(), self.next_number.replace(self.next_number.get() + 1));
+        let number = self.next_number.get();
+        self.next_number.set(number + 1);
+
+        let mut rng = self.rng.borrow_mut();
         let keys = value.ledger.borrow().keys();
         let existing = keys.choose(&mut rng).copied().unwrap_or(number);
         let (key, written) = match (value.settings.kind, rng.random_range(0..4)) {
@@ -350,16 +367,17 @@ impl Values {
             (Kind::Map, 1) => (existing, Some(number.into())),
             (Kind::Map | Kind::Set, _) => (number, Some(number.into())),
         };
+
         match copy.handle.write(key, written) {
             Ok(()) => value.ledger.borrow_mut().record(copy.number, key, written, self.cluster.now()),
             Err(ShareError::Send(SendError::Leaving | SendError::Stopped)) => return None,
             Err(error) => value.fail(format!("a write to {} failed: {error}", value.name)),
         }
         narrate(|| format!("{}: {key} = {written:?}", value.ledger.borrow().copies[copy.number].name));
-        value.forbid(
-            "after its own write",
-            self.check(value, copy, key, self.required_of(copy, Required::Nothing)),
-        );
+
+        let required = self.required_of(copy, Required::Nothing);
+        let loss = self.check(value, copy, key, required);
+        value.forbid("after its own write", loss);
         Some(key)
     }
 
@@ -438,14 +456,19 @@ impl Values {
 
     /// Compares all copies with the ledger, after the deploy and its traffic have ended.
     pub fn audit(&self, reports: &[LeaveReport]) -> Outcome {
-        let (excuse, mut lost_values) = (self.excuse.get(), 0);
+        let excuse = self.excuse.get();
+        let mut lost_values = 0;
         for value in &self.values {
             let copies = value.running();
             let synced = copies.iter().filter(|copy| copy.handle.sync_state().is_synced()).count();
             assert_eq!(synced, self.cluster.replicas().len(), "{} is not synced on all replicas", value.name);
+
             let losses: Vec<_> =
                 copies.iter().flat_map(|copy| self.check_all(value, copy, Required::Acknowledged)).collect();
-            lost_values += u64::from(!losses.is_empty());
+            if !losses.is_empty() {
+                lost_values += 1;
+            }
+
             if value.is_named_in(reports) {
                 assert!(excuse.is_some(), "a leave in a planned deploy reports {} as lost", value.name);
                 assert!(!value.settings.is_persisted, "a leave reports the persisted {} as lost", value.name);
