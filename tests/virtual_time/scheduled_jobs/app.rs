@@ -41,16 +41,22 @@ pub struct App {
     /// The lease store, if any. All replicas share its injected faults.
     pub lease_store: Option<FaultyLeaseStore>,
     pub schedule: RefCell<Schedule>,
+
+    // The job's options. `None` keeps the default.
     pub retries: Cell<Option<u32>>,
     pub crash_retries: Cell<Option<u32>>,
     pub catch_up: Cell<Option<u32>>,
     pub catch_up_within: Cell<Option<Duration>>,
+
+    /// The duration of a run.
     pub work: Cell<Duration>,
-    /// The number of upcoming runs that will return an error. `panics` is the number that will panic.
+    /// The number of upcoming runs that will return an error.
     pub errors: Cell<u32>,
+    /// The number of upcoming runs that will panic.
     pub panics: Cell<u32>,
     /// The names of the replicas on which every run returns an error.
     pub broken: RefCell<Vec<String>>,
+    /// Whether a run gives up when a stop is requested.
     pub obeys_stop: Cell<bool>,
     pub attempts: RefCell<Vec<Attempt>>,
 }
@@ -78,19 +84,28 @@ pub fn in_mode(has_lease_store: bool, schedule: Schedule, test: impl AsyncFnOnce
         obeys_stop: Cell::default(),
         attempts: RefCell::default(),
     });
+
     Log::during(|log| {
         TestCluster::run(1, async |cluster| {
             // Every test starts ten seconds after midnight.
-            cluster.advance_clocks(next_multiple(cluster.now(), DAY) + secs(10));
+            cluster.advance_clocks(time_until_next(DAY, cluster.now()) + secs(10));
             test(cluster, app, log).await;
         });
     });
 }
 
 /// Returns the time until the next multiple of `period`.
-fn next_multiple(now: SystemTime, period: Duration) -> Duration {
-    let now = now.duration_since(UNIX_EPOCH).unwrap();
-    period - Duration::from_nanos((now.as_nanos() % period.as_nanos()) as u64)
+fn time_until_next(period: Duration, now: SystemTime) -> Duration {
+    let since_epoch = now.duration_since(UNIX_EPOCH).unwrap();
+    let into_period = since_epoch.as_nanos() % period.as_nanos();
+    period - Duration::from_nanos(into_period as u64)
+}
+
+/// Decrements a counter unless it is zero. Returns whether it was decremented.
+fn take_one(counter: &Cell<u32>) -> bool {
+    let Some(rest) = counter.get().checked_sub(1) else { return false };
+    counter.set(rest);
+    true
 }
 
 impl App {
@@ -101,21 +116,21 @@ impl App {
     }
 
     pub async fn schedule_on(self: &Rc<Self>, node: Cluster) -> ScheduledJob {
-        let (services, schedule) = (Services::start(&node).await.unwrap(), self.schedule.borrow().clone());
+        let services = Services::start(&node).await.unwrap();
+        let schedule = self.schedule.borrow().clone();
         let app = self.clone();
-        match self.lease_store.clone() {
+
+        let job = match self.lease_store.clone() {
             None => {
-                self.configure(services.schedule(JOB, schedule))
-                    .start(async move |run| app.run(&node, run, None).await)
-                    .await
+                let builder = self.configure(services.schedule(JOB, schedule));
+                builder.start(async move |run| app.run(&node, run, None).await).await
             }
             Some(lease_store) => {
-                self.configure(services.fenced(lease_store).schedule(JOB, schedule))
-                    .start(async move |run, token| app.run(&node, run, Some(token)).await)
-                    .await
+                let builder = self.configure(services.fenced(lease_store).schedule(JOB, schedule));
+                builder.start(async move |run, token| app.run(&node, run, Some(token)).await).await
             }
-        }
-        .unwrap()
+        };
+        job.unwrap()
     }
 
     pub fn configure<S>(&self, mut builder: ScheduleBuilder<S>) -> ScheduleBuilder<S> {
@@ -128,12 +143,13 @@ impl App {
         if let Some(age) = self.catch_up_within.get() {
             builder = builder.catch_up_within(age);
         }
-        match self.catch_up.get() {
-            Some(occurrences) => builder.catch_up(occurrences),
-            None => builder,
+        if let Some(occurrences) = self.catch_up.get() {
+            builder = builder.catch_up(occurrences);
         }
+        builder
     }
 
+    /// The job: records an attempt, works, and then panics, fails or succeeds as the test has arranged.
     pub async fn run(
         &self,
         node: &Cluster,
@@ -150,20 +166,21 @@ impl App {
             token,
             is_complete: false,
         });
+
         tokio::select! {
             biased;
             () = run.stop_requested(), if self.obeys_stop.get() => return Err("stopped"),
             () = sleep(self.work.get()) => {}
         }
-        let take_one = |count: &Cell<u32>| count.replace(count.get().saturating_sub(1)) > 0;
+
         if take_one(&self.panics) {
             resume_unwind(Box::new("the job has a bug"));
         }
-        if take_one(&self.errors)
-            || self.broken.borrow().iter().any(|name| name == node.view().local().name())
-        {
+        let is_broken = self.broken.borrow().iter().any(|name| name == node.view().local().name());
+        if take_one(&self.errors) || is_broken {
             return Err("the database is down");
         }
+
         self.attempts.borrow_mut()[index].is_complete = true;
         Ok(())
     }
@@ -187,7 +204,7 @@ impl App {
 
 /// Returns the midnight before the start of a test. Call this first.
 pub fn midnight(cluster: &TestCluster) -> SystemTime {
-    cluster.now() + next_multiple(cluster.now(), DAY) - DAY
+    cluster.now() + time_until_next(DAY, cluster.now()) - DAY
 }
 
 pub async fn sleep_until(cluster: &TestCluster, time: SystemTime) {
@@ -219,7 +236,8 @@ fn total(
 ) -> Vec<(&'static str, u64)> {
     let mut totals = BTreeMap::new();
     for replica in cluster.all_replicas() {
-        for (reason, count) in replica.node().metrics().schedules.remove(JOB).into_iter().flat_map(counters) {
+        let Some(job_metrics) = replica.node().metrics().schedules.remove(JOB) else { continue };
+        for (reason, count) in counters(job_metrics) {
             *totals.entry(reason).or_default() += count;
         }
     }

@@ -127,8 +127,10 @@ fn replica_that_joins_during_a_partition_does_not_erase_the_completion_on_the_ot
 
 /// Kills the replica of each run for `duration`. A killed replica is replaced after `restart_delay`.
 async fn crash_each_run(cluster: &TestCluster, app: &Rc<App>, duration: Duration, restart_delay: Duration) {
-    let (end, mut crashes) = (cluster.now() + duration, app.attempts().len());
     app.work.set(HOUR);
+
+    let end = cluster.now() + duration;
+    let mut crashes = app.attempts().len();
     while cluster.now() < end {
         sleep(ms(500)).await;
         if app.attempts().len() > crashes {

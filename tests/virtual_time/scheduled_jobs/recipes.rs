@@ -33,21 +33,18 @@ impl Job {
     fn app(self: &Rc<Self>) -> impl AsyncFn(Cluster) + use<> {
         let job = self.clone();
         async move |node| {
-            let (services, job) = (Services::start(&node).await.unwrap(), job.clone());
+            let services = Services::start(&node).await.unwrap();
             let schedule = Schedule::cron(job.cron).unwrap();
+            let job = job.clone();
+
             let scheduled = match job.lease_store.clone() {
                 None => {
-                    services
-                        .schedule("job", schedule)
-                        .start(async move |run| job.work(&node, run, None).await)
-                        .await
+                    let builder = services.schedule("job", schedule);
+                    builder.start(async move |run| job.work(&node, run, None).await).await
                 }
                 Some(lease_store) => {
-                    services
-                        .fenced(lease_store)
-                        .schedule("job", schedule)
-                        .start(async move |run, token| job.work(&node, run, Some(token)).await)
-                        .await
+                    let builder = services.fenced(lease_store).schedule("job", schedule);
+                    builder.start(async move |run, token| job.work(&node, run, Some(token)).await).await
                 }
             };
             scheduled.unwrap().detach();
@@ -85,7 +82,8 @@ fn advance_to_before(cluster: &TestCluster, period: u64, lead: Duration) -> Syst
 
 fn rollout(ready_delay: Duration) -> Deploy {
     let mut deploy = Deploy::default();
-    (deploy.ready_delay, deploy.grace_period) = (ready_delay, secs(5));
+    deploy.ready_delay = ready_delay;
+    deploy.grace_period = secs(5);
     deploy
 }
 

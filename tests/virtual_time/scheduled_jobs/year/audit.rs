@@ -28,9 +28,9 @@ pub struct Partition {
 impl Partition {
     /// Returns whether a replica may have been separated from another one at some time between the two instants.
     fn separates(&self, replicas: [&NodeId; 2], from: Instant, to: Instant) -> bool {
-        self.start <= to
-            && self.end.is_none_or(|end| from <= end)
-            && !replicas.iter().all(|replica| self.majority.contains(replica))
+        let overlaps_period = self.start <= to && self.end.is_none_or(|end| from <= end);
+        let are_both_in_majority = replicas.iter().all(|replica| self.majority.contains(replica));
+        overlaps_period && !are_both_in_majority
     }
 }
 
@@ -57,62 +57,79 @@ impl Audit {
         for run in ledger.runs().iter() {
             assert!(occurrences.contains(&run.occurrence), "not an occurrence: {run:?}");
         }
-        for (first, second) in ledger.overlaps() {
+
+        self.check_overlaps(billing);
+        self.check_repeats(billing);
+        self.check_missed_nights(billing, night);
+        self.check_counters(cluster, billing);
+    }
+
+    fn check_overlaps(&self, billing: &Billing) {
+        for (first, second) in billing.ledger.overlaps() {
             assert!(self.are_on_two_sides(billing, &first, &second), "runs overlap: {:#?}", [first, second]);
         }
+
         // Each night has at most one manual run, and the earlier ones were checked in their nights.
-        if let Some(manual) = billing.manual_runs.runs().last() {
-            for run in ledger.runs().iter() {
-                let (first, second) = if run.start <= manual.start { (run, manual) } else { (manual, run) };
-                let overlaps = first.end.is_none_or(|(end, _)| end > second.start);
-                assert!(
-                    !overlaps || self.are_on_two_sides(billing, first, second),
-                    "runs overlap: {:#?}",
-                    [run, manual]
-                );
+        let manual_runs = billing.manual_runs.runs();
+        let Some(manual) = manual_runs.last() else { return };
+        for run in billing.ledger.runs().iter() {
+            let (first, second) = if run.start <= manual.start { (run, manual) } else { (manual, run) };
+            let overlaps = first.end.is_none_or(|(end, _)| end > second.start);
+            if overlaps {
+                assert!(self.are_on_two_sides(billing, first, second), "runs overlap: {:#?}", [run, manual]);
             }
         }
-        for (first, second) in ledger.repeats() {
+    }
+
+    fn check_repeats(&self, billing: &Billing) {
+        for (first, second) in billing.ledger.repeats() {
             let is_excused =
                 self.was_not_recorded(billing, &first) || self.are_on_two_sides(billing, &first, &second);
             assert!(is_excused, "a complete run was repeated: {:#?}", [first, second]);
         }
+    }
 
-        let completed = ledger.completed();
-        let missed: Vec<_> = (0..=night).filter(|night| !completed.contains(&occurrence(*night))).collect();
-        assert_eq!(
-            missed,
-            Vec::from_iter(self.expected_skips.keys().copied()),
-            "nights without a complete run"
-        );
+    fn check_missed_nights(&self, billing: &Billing, last_night: usize) {
+        let completed = billing.ledger.completed();
+        let missed: Vec<_> =
+            (0..=last_night).filter(|night| !completed.contains(&occurrence(*night))).collect();
+        let expected: Vec<_> = self.expected_skips.keys().copied().collect();
+        assert_eq!(missed, expected, "nights without a complete run");
+    }
+
+    fn check_counters(&mut self, cluster: &TestCluster, billing: &Billing) {
         let counts = self.counts(cluster);
         let counted = |label| counts.get(label).copied().unwrap_or(0);
         for reason in ["downtime", "overrun", "failures", "crashes", "paused"] {
             let expected = self.expected_skips.values().filter(|other| **other == reason).count() as u64;
             assert_eq!(counted(reason), expected, "the skips for the reason {reason:?}: {counts:?}");
         }
-        assert_eq!(counted("panic"), ledger.count(Ending::Panicked), "the panics: {counts:?}");
+        assert_eq!(counted("panic"), billing.ledger.count(Ending::Panicked), "the panics: {counts:?}");
     }
 
+    /// Returns whether two runs may have started on different sides of a partition, without a lease store.
     fn are_on_two_sides(&self, billing: &Billing, first: &RunRecord, second: &RunRecord) -> bool {
+        if billing.storage == Storage::LeaseStore || first.replica == second.replica {
+            return false;
+        }
+
         let replicas = [&first.replica, &second.replica];
-        billing.storage == Storage::SharedMap
-            && first.replica != second.replica
-            && self
-                .partitions
-                .iter()
-                .any(|partition| partition.separates(replicas, first.start, second.start))
+        self.partitions.iter().any(|partition| partition.separates(replicas, first.start, second.start))
     }
 
     /// Returns whether a crash or an unreachable lease store kept a replica from recording its complete run.
     fn was_not_recorded(&self, billing: &Billing, run: &RunRecord) -> bool {
         let Some((end, _)) = run.end else { return false };
         let deadline = end + RECORDING_TIME;
-        let is_cut_off = |partition: &Partition| {
+        let has_crashed =
+            self.crashes.iter().any(|(victim, time)| *victim == run.replica && *time <= deadline);
+
+        let cuts_off_runner = |partition: &Partition| {
             partition.cuts_lease_store && partition.separates([&run.replica; 2], end, deadline)
         };
-        self.crashes.iter().any(|(victim, time)| *victim == run.replica && *time <= deadline)
-            || billing.storage == Storage::LeaseStore && self.partitions.iter().any(is_cut_off)
+        let was_cut_off =
+            billing.storage == Storage::LeaseStore && self.partitions.iter().any(cuts_off_runner);
+        has_crashed || was_cut_off
     }
 
     /// Returns the sums of the skip and failure counters of all replicas, including those that have ended.
@@ -125,7 +142,8 @@ impl Audit {
                 }
             }
             if number == self.ended_replicas && !replica.node().is_running() {
-                (self.ended_counts, self.ended_replicas) = (counts.clone(), number + 1);
+                self.ended_counts = counts.clone();
+                self.ended_replicas += 1;
             }
         }
         counts

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use actix_memberlist::store::MemoryStore;
 use actix_memberlist::{Cluster, MapOptions};
 use actix_memberlist_services::{
-    FencingToken, LeaseStore, LeaseStoreError, MemoryLeaseStore, Run, Schedule, Services,
+    FencingToken, LeaseStore, LeaseStoreError, MemoryLeaseStore, Run, Schedule, ScheduledJob, Services,
 };
 use memberlist_tests::campaign::narrate;
 use memberlist_tests::ms;
@@ -72,32 +72,45 @@ impl Billing {
 
     pub fn app(self: &Rc<Self>) -> impl AsyncFn(Cluster) + use<> {
         let billing = self.clone();
-        async move |node| {
-            let (services, billing) = (Services::start(&node).await.unwrap(), billing.clone());
-            let schedule = Schedule::cron("30 2 * * *").unwrap().in_zone("Europe/Berlin").unwrap();
-            let job = if billing.storage == Storage::SharedMap {
-                let options = MapOptions::new().persist_in_memory(billing.mount_disk(&node));
+        async move |node| billing.clone().schedule_on(node).await.detach()
+    }
+
+    async fn schedule_on(self: Rc<Self>, node: Cluster) -> ScheduledJob {
+        let services = Services::start(&node).await.unwrap();
+        let schedule = Schedule::cron("30 2 * * *").unwrap().in_zone("Europe/Berlin").unwrap();
+
+        let job = match self.storage {
+            Storage::SharedMap => {
+                let options = MapOptions::new().persist_in_memory(self.mount_disk(&node));
                 let builder =
                     services.schedule(NAME, schedule).crash_retries(CRASH_RETRIES).progress_options(options);
-                builder.start(async move |run| billing.work(&node, run, None).await).await
-            } else {
-                let connection = Connection { billing: billing.clone(), from: node.view().local().addr };
+                builder.start(async move |run| self.work(&node, run, None).await).await
+            }
+            Storage::LeaseStore => {
+                let connection = Connection { billing: self.clone(), from: node.view().local().addr };
                 let builder =
                     services.fenced(connection).schedule(NAME, schedule).crash_retries(CRASH_RETRIES);
-                builder.start(async move |run, token| billing.work(&node, run, Some(token)).await).await
-            };
-            job.unwrap().detach();
-        }
+                builder.start(async move |run, token| self.work(&node, run, Some(token)).await).await
+            }
+        };
+        job.unwrap()
     }
 
     /// Returns the replica's own disk after a restart in place. A new replica gets the free disk that was mounted
     /// last, so that the replicas have their latest files after an outage.
     fn mount_disk(&self, node: &Cluster) -> MemoryStore {
         let mut disks = self.disks.borrow_mut();
-        let is_own = |user: &Cluster| user.view().local().name() == node.view().local().name();
-        let own = disks.iter().position(|(user, _)| is_own(user));
-        let free = own.or_else(|| disks.iter().rposition(|(user, _)| !user.is_running()));
-        let disk = free.map_or_else(MemoryStore::new, |position| disks.remove(position).1);
+        let has_same_name = |user: &Cluster| user.view().local().name() == node.view().local().name();
+        let own_disk = disks.iter().position(|(user, _)| has_same_name(user));
+        let free_disk = disks.iter().rposition(|(user, _)| !user.is_running());
+
+        let disk = match own_disk.or(free_disk) {
+            Some(position) => {
+                let (_previous_user, disk) = disks.remove(position);
+                disk
+            }
+            None => MemoryStore::new(),
+        };
         disks.push((node.clone(), disk.clone()));
         disk
     }
@@ -110,6 +123,7 @@ impl Billing {
             active.end(Ending::Completed);
             return Ok(());
         }
+
         let Behavior { duration, obeys_stop, panics, failing } = &self.behavior;
         let active = self.ledger.start(node, run.scheduled_for(), token.map(u64::from));
         narrate(|| format!("{:?}, attempt {}", self.ledger.active().unwrap(), run.attempt()));
@@ -118,6 +132,7 @@ impl Billing {
             () = sleep(duration.get()) => {}
             () = run.stop_requested(), if obeys_stop.get() => return Err("a stop was requested"),
         }
+
         if failing.borrow().contains(&run.scheduled_for()) {
             active.end(Ending::Failed);
             return Err("the payment provider is down");
@@ -128,6 +143,7 @@ impl Billing {
             // Unlike `panic!`, this does not print each panic.
             resume_unwind(Box::new("an invoice has no customer"));
         }
+
         active.end(Ending::Completed);
         narrate(|| format!("completed on {}", node.view().local().id));
         Ok(())

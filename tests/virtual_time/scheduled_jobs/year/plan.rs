@@ -13,6 +13,9 @@ use super::calendar::{AUTUMN_NIGHT, NIGHTS, SPRING_NIGHT};
 /// The largest error of a clock, in seconds. Two clocks differ by less than the hour after which a record is distrusted.
 const MAX_SKEW: i64 = 25 * 60;
 
+/// The nights in which daylight saving time begins and ends.
+const CLOCK_CHANGES: [usize; 2] = [SPRING_NIGHT, AUTUMN_NIGHT];
+
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Fault {
     /// A planned deploy, as `TestCluster::random_deploy` draws it.
@@ -63,7 +66,9 @@ pub struct Night {
     pub is_outage: bool,
     /// Whether all runs of this night's occurrence return an error.
     pub is_failing: bool,
+    /// The duration of a run.
     pub duration: Duration,
+    /// Whether a run gives up when a stop is requested.
     pub obeys_stop: bool,
     /// Whether the clocks are wrong from the evening on.
     pub has_skew: bool,
@@ -74,50 +79,76 @@ pub struct Night {
 
 pub fn draw_year(rng: &mut Xoshiro256PlusPlus, storage: Storage) -> Vec<Night> {
     let mut nights: Vec<_> = (0..NIGHTS).map(|_| draw_night(rng)).collect();
-    for night in [SPRING_NIGHT, AUTUMN_NIGHT] {
-        let faults = [Fault::Deploy, Fault::Crash(Victim::Runner, secs(5))];
-        nights[night].duration = secs(10);
-        nights[night].faults.insert(0, (Moment::DuringRun(50), *faults.choose(rng).unwrap()));
-    }
-    // Each month has one event that skips occurrences. The margin lets the cluster recover in between.
-    for month in 0..12 {
-        let first = 30 * month + rng.random_range(1..24);
-        let length = if month % 2 == 0 { rng.random_range(1..=4) } else { 1 };
-        if [SPRING_NIGHT, AUTUMN_NIGHT].iter().any(|night| (first..=first + length).contains(night)) {
-            continue;
-        }
-        if month % 2 == 0 {
-            nights[first..first + length].fill(Night { is_outage: true, ..Night::default() });
-            continue;
-        }
-        nights[first].is_failing = true;
-        // The skip is counted in the next night. Without a lease store, each side of a partition would count
-        // it.
-        if storage == Storage::SharedMap {
-            nights[first + 1].faults.retain(|(_, fault)| !matches!(fault, Fault::Partition { .. }));
-        }
-    }
-    let events =
-        [DuringPause::Deploy, DuringPause::CrashOfOwner, DuringPause::StopOfAll, DuringPause::CrashOfAll];
-    for (night, event) in (28..NIGHTS).step_by(30).zip(events.into_iter().cycle()) {
-        nights[night].pause = Some(event).filter(|_| ![SPRING_NIGHT, AUTUMN_NIGHT].contains(&night));
-    }
-    for night in &mut nights {
-        // The request arrives shortly before the occurrence, or during its run.
-        let delay = (night.lead + ms(rng.random_range(0..6000))).saturating_sub(secs(3));
-        night.manual_run = rng.random_ratio(1, 4).then_some(delay);
-    }
+    add_faults_at_clock_changes(&mut nights, rng);
+    add_outages_and_failures(&mut nights, rng, storage);
+    add_pauses(&mut nights);
+    add_manual_runs(&mut nights, rng);
     nights
 }
 
+fn add_faults_at_clock_changes(nights: &mut [Night], rng: &mut Xoshiro256PlusPlus) {
+    for number in CLOCK_CHANGES {
+        let fault = *[Fault::Deploy, Fault::Crash(Victim::Runner, secs(5))].choose(rng).unwrap();
+        nights[number].duration = secs(10);
+        nights[number].faults.insert(0, (Moment::DuringRun(50), fault));
+    }
+}
+
+/// Gives each month one event that skips occurrences: in turn, an outage and a night whose runs all fail.
+fn add_outages_and_failures(nights: &mut [Night], rng: &mut Xoshiro256PlusPlus, storage: Storage) {
+    for month in 0..12 {
+        // The margin at the end of the month lets the cluster recover before the next event.
+        let first = 30 * month + rng.random_range(1..24);
+        let is_outage = month % 2 == 0;
+        let length = if is_outage { rng.random_range(1..=4) } else { 1 };
+        if CLOCK_CHANGES.iter().any(|night| (first..=first + length).contains(night)) {
+            continue;
+        }
+
+        if is_outage {
+            nights[first..first + length].fill(Night { is_outage: true, ..Night::default() });
+        } else {
+            nights[first].is_failing = true;
+            // The skip is counted in the next night. Without a lease store, each side of a partition would
+            // count it.
+            if storage == Storage::SharedMap {
+                nights[first + 1].faults.retain(|(_, fault)| !matches!(fault, Fault::Partition { .. }));
+            }
+        }
+    }
+}
+
+/// Pauses the job for one night of each month.
+fn add_pauses(nights: &mut [Night]) {
+    let events =
+        [DuringPause::Deploy, DuringPause::CrashOfOwner, DuringPause::StopOfAll, DuringPause::CrashOfAll];
+    let paused_nights = (28..NIGHTS).step_by(30);
+    for (number, event) in paused_nights.zip(events.into_iter().cycle()) {
+        if !CLOCK_CHANGES.contains(&number) {
+            nights[number].pause = Some(event);
+        }
+    }
+}
+
+fn add_manual_runs(nights: &mut [Night], rng: &mut Xoshiro256PlusPlus) {
+    for night in nights {
+        // The request arrives shortly before the occurrence, or during its run.
+        let jitter = ms(rng.random_range(0..6000));
+        let delay = (night.lead + jitter).saturating_sub(secs(3));
+        if rng.random_ratio(1, 4) {
+            night.manual_run = Some(delay);
+        }
+    }
+}
+
 fn draw_night(rng: &mut Xoshiro256PlusPlus) -> Night {
-    let faults = *[0, 1, 1, 1, 1, 2, 2].choose(rng).unwrap();
+    let fault_count = *[0, 1, 1, 1, 1, 2, 2].choose(rng).unwrap();
     Night {
         duration: ms(*[0, 300, 3000, 3000, 8000, 20_000].choose(rng).unwrap()),
         obeys_stop: rng.random_ratio(1, 4),
         has_skew: rng.random_ratio(1, 4),
         lead: ms(rng.random_range(0..15_000)),
-        faults: (0..faults).map(|_| (draw_moment(rng), draw_fault(rng))).collect(),
+        faults: (0..fault_count).map(|_| (draw_moment(rng), draw_fault(rng))).collect(),
         ..Night::default()
     }
 }

@@ -1,4 +1,6 @@
 //! Runs one cluster through the nights of a plan, and skips the idle hours in between.
+//!
+//! A "hit" is a fault that has affected a run. The hits are counted to show what the test has covered.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -49,15 +51,19 @@ fn id(replica: &Replica) -> NodeId {
 impl Simulation {
     pub async fn run(cluster: TestCluster, storage: Storage) -> Hits {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(!cluster.seed());
-        let (nights, billing) = (draw_year(&mut rng, storage), Billing::new(storage));
+        let nights = draw_year(&mut rng, storage);
+
+        let billing = Billing::new(storage);
         cluster.start(REPLICAS, billing.app()).await;
         sleep(secs(10)).await;
+
         let mut simulation =
             Self { cluster, billing, audit: Rc::default(), rng, healing: None, hits: Hits::new() };
         for (number, night) in nights.iter().enumerate() {
             narrate(|| format!("night {number}: {night:?}"));
             if night.is_outage {
-                simulation.outage(number, !nights[number + 1].is_outage).await;
+                let is_last = !nights[number + 1].is_outage;
+                simulation.outage(number, is_last).await;
             } else if let Some(event) = night.pause {
                 simulation.paused_night(number, night, event).await;
             } else {
@@ -72,37 +78,30 @@ impl Simulation {
     }
 
     async fn night(&mut self, number: usize, night: &Night) {
-        let (due, earlier_runs) = (occurrence(number), self.billing.ledger.runs().len());
+        let due = occurrence(number);
+        let earlier_runs = self.billing.ledger.runs().len();
+
         let behavior = &self.billing.behavior;
         behavior.duration.set(night.duration);
         behavior.obeys_stop.set(night.obeys_stop);
         behavior.panics.set(0);
-        behavior.failing.borrow_mut().extend(night.is_failing.then_some(due));
+        if night.is_failing {
+            behavior.failing.borrow_mut().insert(due);
+        }
         self.begin_evening(due, night).await;
 
-        let request = night.manual_run.map(|delay| self.request_run(delay));
-        let mut disturbed_runs = 0;
-        for (moment, fault) in &night.faults {
-            self.wait_for(*moment, due, night).await;
-            disturbed_runs += u32::from(self.billing.ledger.active().is_some());
-            self.inject(*fault).await;
-        }
-        if disturbed_runs >= 2 {
-            self.hit("two faults in a row");
-        }
-        if disturbed_runs >= 1 && [SPRING_NIGHT, AUTUMN_NIGHT].contains(&number) {
-            self.hit(if number == SPRING_NIGHT {
-                "fault in the spring night"
-            } else {
-                "fault in the autumn night"
-            });
-        }
-        if let Some(request) = request {
+        let manual_request = night.manual_run.map(|delay| self.request_run(delay));
+        self.inject_faults(number, night).await;
+        if let Some(request) = manual_request {
             self.await_manual_run(request, due).await;
         }
-        self.finish_night(number, night.is_failing).await;
+
+        let ending = if night.is_failing { Ending::Failed } else { Ending::Completed };
+        self.finish_night(number, ending).await;
         let runs = self.billing.ledger.runs()[earlier_runs..].to_vec();
-        runs.iter().for_each(|run| self.note_hits(run));
+        for run in &runs {
+            self.note_hits(run);
+        }
     }
 
     /// Sets the clocks, and advances them until the first one is `night.lead` before the occurrence.
@@ -112,31 +111,55 @@ impl Simulation {
             let skew = if night.has_skew { draw_skew(&mut self.rng) } else { 0 };
             self.set_skew(number, skew);
         }
-        self.cluster.advance_clocks(self.time_until_next_clock_reaches(due).unwrap() - night.lead - secs(2));
+
+        let time_until_due = self.time_until_next_clock_reaches(due).unwrap();
+        self.cluster.advance_clocks(time_until_due - night.lead - secs(2));
         sleep(secs(2)).await;
     }
 
-    async fn finish_night(&mut self, number: usize, is_failing: bool) {
-        let (due, ledger) = (occurrence(number), &self.billing.ledger);
-        if let Some(healing) = self.healing.take() {
-            healing.await.unwrap();
+    async fn inject_faults(&mut self, number: usize, night: &Night) {
+        let mut disturbed_runs = 0;
+        for (moment, fault) in &night.faults {
+            self.wait_for(*moment, occurrence(number), night).await;
+            if self.billing.ledger.active().is_some() {
+                disturbed_runs += 1;
+            }
+            self.inject(*fault).await;
         }
-        let ending = if is_failing { Ending::Failed } else { Ending::Completed };
+
+        if disturbed_runs >= 2 {
+            self.hit("two faults in a row");
+        }
+        if disturbed_runs >= 1 {
+            match number {
+                SPRING_NIGHT => self.hit("fault in the spring night"),
+                AUTUMN_NIGHT => self.hit("fault in the autumn night"),
+                _ => {}
+            }
+        }
+    }
+
+    /// Waits until a run of this night has the expected ending and the cluster is idle, and then audits it.
+    async fn finish_night(&mut self, number: usize, ending: Ending) {
+        self.await_healing().await;
+
+        let due = occurrence(number);
+        let ledger = &self.billing.ledger;
         let has_ended =
             || ledger.runs().iter().rev().any(|run| run.occurrence == due && run.ending() == Some(ending));
         self.wait_until(&format!("night {number} has a run that is {ending:?}"), due, has_ended).await;
-        if !is_failing {
+        if ending == Ending::Completed {
             // If a crash has kept the completion from being recorded, the repeat belongs to this night.
             self.wait_until("the completion is recorded", due, || self.has_recorded_success(due)).await;
         }
+
         // A replica whose clock is late gets the chance to repeat the occurrence.
-        while let Some(time) = self.time_until_next_clock_reaches(due) {
-            self.cluster.advance_clocks(time);
-        }
+        self.advance_all_clocks_to(due);
         sleep(secs(3)).await;
         self.wait_until("no run is active", due, || ledger.active().is_none()).await;
         sleep(ms(100)).await;
-        if is_failing {
+
+        if ending == Ending::Failed {
             self.audit.borrow_mut().expected_skips.insert(number, "failures");
             self.hit("occurrence skipped after failures");
         } else {
@@ -144,10 +167,18 @@ impl Simulation {
         }
     }
 
+    /// Waits for the end of the current partition, if there is one.
+    async fn await_healing(&mut self) {
+        if let Some(healing) = self.healing.take() {
+            healing.await.unwrap();
+        }
+    }
+
     fn has_recorded_success(&self, due: SystemTime) -> bool {
         let last_success = |replica: &Replica| replica.node().metrics().schedules.get(NAME)?.last_success;
         // The time is that of the runner's clock, which may have been set back during the run.
-        self.cluster.replicas().iter().any(|replica| last_success(replica) > Some(due - secs(2 * 3600)))
+        let earliest = due - secs(2 * 3600);
+        self.cluster.replicas().iter().any(|replica| last_success(replica) > Some(earliest))
     }
 
     /// Spends a night without replicas. After the last such night they return at noon, and catch up on that night.
@@ -156,12 +187,14 @@ impl Simulation {
         self.stop_all(is_graceful).await;
         if !is_last {
             self.audit.borrow_mut().expected_skips.insert(number, "downtime");
-            return self.hit("occurrence skipped in an outage");
+            self.hit("occurrence skipped in an outage");
+            return;
         }
+
         self.advance_to(occurrence(number) + secs(10 * 3600));
         self.billing.behavior.panics.set(0);
         self.cluster.start(REPLICAS, self.billing.app()).await;
-        self.finish_night(number, false).await;
+        self.finish_night(number, Ending::Completed).await;
         self.hit("catch-up run after an outage");
     }
 
@@ -179,6 +212,7 @@ impl Simulation {
         if moment == Moment::Immediately {
             return;
         }
+
         // An earlier fault may have outlasted the last run of this night.
         let ledger = &self.billing.ledger;
         let is_over = || {
@@ -186,6 +220,7 @@ impl Simulation {
             ledger.runs().iter().rev().take_while(|run| run.occurrence == due).any(is_last)
         };
         self.wait_until("a run starts", due, || ledger.active().is_some() || is_over()).await;
+
         let Some(RunRecord { start, .. }) = ledger.active() else { return };
         match moment {
             Moment::Immediately => {}
@@ -195,21 +230,24 @@ impl Simulation {
     }
 
     /// Waits for a condition. While no run is active, skips the minutes in which late clocks approach `due`.
-    async fn wait_until(&self, what: &str, due: SystemTime, condition: impl Fn() -> bool) {
-        let (deadline, mut idle_since) = (Instant::now() + RECOVERY_TIMEOUT, Instant::now());
+    async fn wait_until(&self, description: &str, due: SystemTime, condition: impl Fn() -> bool) {
+        let ledger = &self.billing.ledger;
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
+        let mut idle_since = Instant::now();
         while !condition() {
             assert!(
                 Instant::now() < deadline,
-                "timed out waiting until {what}: {:?}",
-                self.billing.ledger.runs().last()
+                "timed out waiting until {description}: {:?}",
+                ledger.runs().last()
             );
-            if self.billing.ledger.active().is_some() {
+
+            if ledger.active().is_some() {
                 idle_since = Instant::now();
             } else if idle_since.elapsed() > secs(5) {
-                let time = self.time_until_next_clock_reaches(due).unwrap_or_default();
+                let time_until_due = self.time_until_next_clock_reaches(due).unwrap_or_default();
                 // A nearer occurrence is reached in virtual time, which keeps the drawn lead.
-                if time > secs(20) {
-                    self.cluster.advance_clocks(time - secs(2));
+                if time_until_due > secs(20) {
+                    self.cluster.advance_clocks(time_until_due - secs(2));
                 }
                 idle_since = Instant::now();
             }
@@ -218,44 +256,49 @@ impl Simulation {
     }
 
     async fn inject(&mut self, fault: Fault) {
-        let active = self.billing.ledger.active();
-        narrate(|| format!("{fault:?}, during {active:?}"));
-        let is_runner = |replica: &Replica| active.as_ref().is_some_and(|run| run.replica == id(replica));
+        narrate(|| format!("{fault:?}, during {:?}", self.billing.ledger.active()));
         match fault {
             Fault::Deploy => self.deploy().await,
             Fault::Panics(count) => self.billing.behavior.panics.set(count),
             Fault::Crash(victim, downtime) => {
-                let (number, replica) = self.choose(victim);
-                if is_runner(&replica) {
-                    self.hit("crash of the runner");
-                }
-                self.audit.borrow_mut().crashes.push((id(&replica), Instant::now()));
-                self.cluster.kill(number).await;
-                sleep(downtime).await;
-                self.cluster.start(1, self.billing.app()).await;
+                let number = self.choose(victim, "crash of the runner");
+                self.crash(number, downtime).await;
             }
             Fault::Partition { victim, duration, cuts_lease_store } => {
-                if let Some(healing) = self.healing.take() {
-                    healing.await.unwrap();
-                }
-                let (number, replica) = self.choose(victim);
-                if self.billing.ledger.active().is_some_and(|run| run.replica == id(&replica)) {
-                    self.hit(if cuts_lease_store {
-                        "partition from peers and lease store"
-                    } else {
-                        "partition from peers"
-                    });
-                }
+                self.await_healing().await;
+                let hit = if cuts_lease_store {
+                    "partition from peers and lease store"
+                } else {
+                    "partition from peers"
+                };
+                let number = self.choose(victim, hit);
                 self.isolate(number, duration, cuts_lease_store);
             }
             Fault::ClockStep(victim, skew) => {
-                let (number, replica) = self.choose(victim);
-                if is_runner(&replica) {
-                    self.hit("clock step of the runner");
-                }
+                let number = self.choose(victim, "clock step of the runner");
                 self.set_skew(number, skew);
             }
         }
+    }
+
+    /// Returns the number of the victim's replica. Counts `hit` if that replica is running the job.
+    fn choose(&mut self, victim: Victim, hit: &str) -> usize {
+        let preferred = match victim {
+            Victim::Runner => self.billing.ledger.runs().last().and_then(|run| self.runner_of(run)),
+            Victim::Any => None,
+        };
+        let number = preferred.unwrap_or_else(|| self.rng.random_range(0..REPLICAS));
+
+        let active_runner = self.billing.ledger.active().and_then(|run| self.runner_of(&run));
+        if active_runner == Some(number) {
+            self.hit(hit);
+        }
+        number
+    }
+
+    /// Returns the number of the replica that has started a run, or `None` if that replica has ended.
+    fn runner_of(&self, run: &RunRecord) -> Option<usize> {
+        self.cluster.replicas().iter().position(|replica| id(replica) == run.replica)
     }
 
     async fn deploy(&mut self) {
@@ -263,82 +306,104 @@ impl Simulation {
         // Longer delays would only add idle time.
         deploy.ready_delay = deploy.ready_delay.min(secs(5));
         narrate(|| format!("{deploy:?}"));
-        let (start, active) = (Instant::now(), self.billing.ledger.active());
+
+        let deploy_start = Instant::now();
+        let active_run = self.billing.ledger.active();
         let reports = self.cluster.deploy(&deploy, self.billing.app()).await;
         narrate(|| format!("deployed: {reports:?}"));
-        let running: Vec<_> = self.cluster.replicas().iter().map(id).collect();
-        let Some(run) = active.filter(|run| !running.contains(&run.replica)) else { return };
-        let is_same = |other: &&RunRecord| other.start == run.start && other.replica == run.replica;
-        let end = self.billing.ledger.runs().iter().rev().find(is_same).and_then(|run| run.end);
+
+        // The deploy has hit a run only if it has replaced the runner.
+        let Some(run) = active_run else { return };
+        if self.runner_of(&run).is_some() {
+            return;
+        }
+
+        let is_same_run = |other: &&RunRecord| other.start == run.start && other.replica == run.replica;
+        let end = self.billing.ledger.runs().iter().rfind(is_same_run).and_then(|run| run.end);
         match end {
             Some((_, Ending::Interrupted)) => {
-                self.hit(format!("{:?} deploy that interrupts a run", deploy.order))
+                self.hit(format!("{:?} deploy that interrupts a run", deploy.order));
             }
-            Some((end, Ending::Completed)) if end > start => {
+            Some((end, Ending::Completed)) if end > deploy_start => {
                 self.hit(format!("{:?} deploy that lets a run finish", deploy.order));
             }
             _ => {}
         }
     }
 
+    /// Kills a replica, and replaces it after `downtime`.
+    async fn crash(&self, number: usize, downtime: Duration) {
+        let victim = id(&self.cluster.replica(number));
+        self.audit.borrow_mut().crashes.push((victim, Instant::now()));
+        self.cluster.kill(number).await;
+
+        sleep(downtime).await;
+        self.cluster.start(1, self.billing.app()).await;
+    }
+
+    /// Cuts a replica off from its peers, and starts the task that heals the network after `duration`.
     fn isolate(&mut self, number: usize, duration: Duration, cuts_lease_store: bool) {
-        let others: Vec<_> = (0..REPLICAS).filter(|other| *other != number).collect();
-        let majority = others.iter().map(|other| id(&self.cluster.replica(*other))).collect();
-        self.audit.borrow_mut().partitions.push(Partition {
-            start: Instant::now(),
-            end: None,
-            majority,
-            cuts_lease_store,
-        });
+        let peers = (0..REPLICAS).filter(|peer| *peer != number);
+        let majority = peers.map(|peer| id(&self.cluster.replica(peer))).collect();
+        let partition = Partition { start: Instant::now(), end: None, majority, cuts_lease_store };
+        self.audit.borrow_mut().partitions.push(partition);
+
         isolate(&self.cluster, &[self.cluster.replica(number)]);
         if cuts_lease_store {
-            self.billing.cut_from_lease_store.borrow_mut().push(self.cluster.replica(number).addr());
+            let addr = self.cluster.replica(number).addr();
+            self.billing.cut_from_lease_store.borrow_mut().push(addr);
         }
-        let (cluster, billing, audit) = (self.cluster.clone(), self.billing.clone(), self.audit.clone());
+
+        let cluster = self.cluster.clone();
+        let billing = self.billing.clone();
+        let audit = self.audit.clone();
         self.healing = Some(spawn(async move {
             sleep(duration).await;
             cluster.heal();
-            billing.cut_from_lease_store.take();
+            billing.cut_from_lease_store.borrow_mut().clear();
             narrate(|| "the network is healed".into());
+
             wait_until_reunited(&cluster).await;
             narrate(|| "the replicas are reunited".into());
             audit.borrow_mut().partitions.last_mut().unwrap().end = Some(Instant::now());
         }));
     }
 
-    fn choose(&mut self, victim: Victim) -> (usize, Replica) {
-        let runner = self.billing.ledger.runs().last().map(|run| run.replica.clone());
-        let is_chosen = |replica: &Replica| victim == Victim::Runner && Some(id(replica)) == runner;
-        let number = self.cluster.replicas().iter().position(is_chosen);
-        let number = number.unwrap_or_else(|| self.rng.random_range(0..REPLICAS));
-        (number, self.cluster.replica(number))
-    }
-
+    /// Counts the hits that a finished run shows: a panic, and a runner with a wrong clock.
     fn note_hits(&mut self, run: &RunRecord) {
         if run.ending() == Some(Ending::Panicked) {
             self.hit("panic");
         }
-        let mut replicas = self.cluster.replicas().into_iter();
-        let Some(clock) =
-            replicas.find(|replica| id(replica) == run.replica).map(|runner| runner.node().now())
-        else {
-            return;
-        };
-        match clock.duration_since(self.cluster.now()).map_err(|behind| behind.duration()) {
-            Ok(ahead) if ahead > secs(120) => self.hit("runner whose clock is minutes ahead"),
-            Err(behind) if behind > secs(120) => self.hit("runner whose clock is minutes behind"),
-            _ => {}
+
+        let Some(runner) = self.runner_of(run) else { return };
+        let runner_time = self.cluster.node(runner).now();
+        let correct_time = self.cluster.now();
+        if runner_time > correct_time + secs(120) {
+            self.hit("runner whose clock is minutes ahead");
+        } else if runner_time < correct_time - secs(120) {
+            self.hit("runner whose clock is minutes behind");
         }
     }
 
+    /// Sets a replica's clock to this many seconds from the correct time.
     fn set_skew(&self, number: usize, seconds: i64) {
-        let (now, error) = (self.cluster.now(), secs(seconds.unsigned_abs()));
         narrate(|| format!("the clock of {} is off by {seconds} s", id(&self.cluster.replica(number))));
-        self.cluster.set_clock(number, if seconds < 0 { now - error } else { now + error });
+        let now = self.cluster.now();
+        let error = secs(seconds.unsigned_abs());
+        let skewed_time = if seconds < 0 { now - error } else { now + error };
+        self.cluster.set_clock(number, skewed_time);
     }
 
+    /// Advances the clocks until a correct clock shows `time`.
     fn advance_to(&self, time: SystemTime) {
         self.cluster.advance_clocks(time.duration_since(self.cluster.now()).unwrap());
+    }
+
+    /// Advances the clocks until even the one that is furthest behind has reached `time`.
+    fn advance_all_clocks_to(&self, time: SystemTime) {
+        while let Some(remaining) = self.time_until_next_clock_reaches(time) {
+            self.cluster.advance_clocks(remaining);
+        }
     }
 
     /// Returns `None` if all clocks have reached the time.
@@ -349,18 +414,18 @@ impl Simulation {
     }
 }
 
+fn sees_alive(observer: &Replica, peer: &Replica) -> bool {
+    let peer_id = id(peer);
+    let view = observer.node().view();
+    view.get(peer_id.name()).is_some_and(|member| member.id == peer_id && member.state == MemberState::Alive)
+}
+
 /// Waits until each replica sees all others as alive.
 async fn wait_until_reunited(cluster: &TestCluster) {
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {
         let replicas = cluster.replicas();
-        let sees_all = |replica: &Replica| {
-            let view = replica.node().view();
-            let is_alive = |id: NodeId| {
-                view.get(id.name()).is_some_and(|peer| peer.id == id && peer.state == MemberState::Alive)
-            };
-            replicas.iter().map(id).all(is_alive)
-        };
+        let sees_all = |observer: &Replica| replicas.iter().all(|peer| sees_alive(observer, peer));
         if replicas.iter().all(sees_all) {
             return;
         }
