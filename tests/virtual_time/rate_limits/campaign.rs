@@ -1,9 +1,10 @@
 //! Random limits, clusters and faults, with the default fallback and with `whole_burst_without_owner`.
 //!
-//! In both modes, a flood stays within the manual's bound, and the limit is exact again after the fault. With the whole
-//! burst, no client is refused that sends one burst.
+//! Each round injects one fault while some keys are flooded, and while modest clients each send one burst. In both
+//! modes, a flood stays within the manual's bound, and the limit is exact again after the fault. With the whole
+//! burst, no modest client is refused.
 //!
-//! The excuses, each of which the manual states:
+//! The checks allow for these effects, each of which the manual states:
 //! - A share has room for at least one request, even if the burst is smaller than the number of replicas.
 //! - A deploy can move a key once for each replica that starts or stops.
 //! - A key moves back to a paused owner that was declared dead.
@@ -27,6 +28,7 @@ use tokio::time::{Instant, sleep};
 
 use super::start;
 
+const ROUNDS: usize = 3;
 const FLOODED_KEYS: usize = 10;
 const CLIENTS: usize = 40;
 
@@ -51,6 +53,15 @@ enum Fault {
     Deploy(DeployOrder),
 }
 
+impl Fault {
+    fn draw(rng: &mut Xoshiro256PlusPlus) -> Self {
+        let pause = Self::Pause(pick(rng, &[ms(40), ms(200), secs(2), secs(15)]));
+        let orders = [DeployOrder::StartFirst, DeployOrder::StopFirst, DeployOrder::InPlace];
+        let deploy = Self::Deploy(pick(rng, &orders));
+        pick(rng, &[pause, pause, Self::Crash, Self::LostHost, Self::Join, Self::Leave, deploy])
+    }
+}
+
 impl Plan {
     fn app(self) -> impl AsyncFn(Cluster) -> RateLimiter {
         async move |node| {
@@ -63,11 +74,12 @@ impl Plan {
         }
     }
 
-    /// Returns the number of requests that the manual allows a key in this time.
-    fn bound(self, events: u32, replicas: u32, elapsed: Duration) -> u32 {
-        let usual = self.burst + elapsed.div_duration_f64(self.interval).ceil() as u32;
-        let extra_burst = if self.has_whole_burst { self.burst * replicas } else { self.burst.max(replicas) };
-        usual + events * extra_burst
+    /// Returns the number of requests that the manual allows a key in this time, if its owner changes `moves` times.
+    fn bound(self, moves: u32, replicas: u32, elapsed: Duration) -> u32 {
+        let refilled = elapsed.div_duration_f64(self.interval).ceil() as u32;
+        let extra_per_move =
+            if self.has_whole_burst { self.burst * replicas } else { self.burst.max(replicas) };
+        self.burst + refilled + moves * extra_per_move
     }
 }
 
@@ -78,15 +90,18 @@ struct Round<'c> {
     number: usize,
     fault: Fault,
     /// The replica that receives no requests, because it is paused.
-    absent: Cell<Option<usize>>,
+    paused_replica: Cell<Option<usize>>,
+    /// Whether a peer has declared the paused replica dead.
     was_declared_dead: Cell<bool>,
     is_over: Cell<bool>,
 }
 
 impl Round<'_> {
+    /// Returns the numbers of the replicas that receive requests.
     fn serving(&self) -> Vec<usize> {
         let replicas = self.cluster.replicas();
-        let is_serving = |number: &usize| replicas[*number].is_ready() && self.absent.get() != Some(*number);
+        let paused_replica = self.paused_replica.get();
+        let is_serving = |number: &usize| replicas[*number].is_ready() && paused_replica != Some(*number);
         (0..replicas.len()).filter(is_serving).collect()
     }
 
@@ -98,7 +113,8 @@ impl Round<'_> {
         })
     }
 
-    /// Sends concurrent requests to one replica, and returns how many are allowed.
+    /// Sends concurrent requests to one replica, and returns how many are allowed. `turn` selects the replica,
+    /// round-robin.
     async fn send(&self, turn: usize, key: &str, requests: u32) -> u32 {
         let serving = self.serving();
         let limiter: RateLimiter = self.cluster.app(serving[turn % serving.len()]);
@@ -111,10 +127,10 @@ impl Round<'_> {
         let cluster = self.cluster;
         match self.fault {
             Fault::Pause(duration) => {
-                self.absent.set(Some(victim));
+                self.paused_replica.set(Some(victim));
                 cluster.pause(victim, duration).await;
                 self.was_declared_dead.set(self.is_declared_dead(victim));
-                self.absent.set(None);
+                self.paused_replica.set(None);
             }
             Fault::Crash => cluster.kill(victim).await,
             Fault::LostHost => {
@@ -122,7 +138,9 @@ impl Round<'_> {
                 sleep(secs(12)).await;
             }
             Fault::Join => cluster.start(1, self.plan.app()).await,
-            Fault::Leave => drop(cluster.terminate(victim, secs(10)).await),
+            Fault::Leave => {
+                cluster.terminate(victim, secs(10)).await;
+            }
             Fault::Deploy(order) => {
                 let mut deploy = Deploy::default();
                 deploy.order = order;
@@ -130,6 +148,7 @@ impl Round<'_> {
                 cluster.deploy(&deploy, self.plan.app()).await;
             }
         }
+
         sleep(secs(3)).await;
         self.is_over.set(true);
     }
@@ -143,27 +162,30 @@ impl Round<'_> {
 
         while !self.is_over.get() {
             let batches = (0..self.serving().len()).map(|turn| self.send(turn, &name, 3));
-            allowed += join_all(batches).await.iter().sum::<u32>();
+            let allowed_per_replica = join_all(batches).await;
+            allowed += allowed_per_replica.iter().sum::<u32>();
             sleep(ms(30)).await;
         }
         allowed
     }
 
     /// Sends one burst in random batches, and returns the number of refusals.
-    async fn visit(&self, client: usize, seed: u64) -> u32 {
+    async fn run_modest_client(&self, client: usize, seed: u64) -> u32 {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         let max_pause = pick(&mut rng, &[100, 500, 5000]);
+        // A client either stays with one replica, or sends each batch to the next one.
         let stride = rng.random_range(0..2);
         let name = format!("client {client}");
 
         let mut turn = client;
-        let mut left = self.plan.burst;
+        let mut unsent = self.plan.burst;
         let mut refused = 0;
-        while left > 0 {
+        while unsent > 0 {
             sleep(ms(rng.random_range(0..max_pause))).await;
-            let batch = rng.random_range(1..=left);
-            refused += batch - self.send(turn, &name, batch).await;
-            left -= batch;
+            let batch = rng.random_range(1..=unsent);
+            let allowed = self.send(turn, &name, batch).await;
+            refused += batch - allowed;
+            unsent -= batch;
             turn += stride;
         }
         refused
@@ -172,6 +194,7 @@ impl Round<'_> {
     async fn run(&self, rng: &mut Xoshiro256PlusPlus) -> Result<(), String> {
         let serving = self.serving();
         let victim = pick(rng, &serving);
+
         let began = Instant::now();
         let fault = async {
             sleep(ms(100)).await;
@@ -181,16 +204,16 @@ impl Round<'_> {
             let allowed = join_all((0..FLOODED_KEYS).map(|key| self.flood(key))).await;
             (allowed, began.elapsed())
         };
-        let visits = join_all((0..CLIENTS).map(|client| self.visit(client, rng.random())));
-        let ((), (allowed, elapsed), refused) = tokio::join!(fault, floods, visits);
+        let clients = join_all((0..CLIENTS).map(|client| self.run_modest_client(client, rng.random())));
+        let ((), (allowed, elapsed), refused) = tokio::join!(fault, floods, clients);
 
         let replicas = serving.len() as u32;
-        let events = match self.fault {
+        let moves = match self.fault {
             Fault::Deploy(_) => 2 * replicas,
             Fault::Pause(_) if self.was_declared_dead.get() => 2,
             _ => 1,
         };
-        let bound = self.plan.bound(events, replicas, elapsed);
+        let bound = self.plan.bound(moves, replicas, elapsed);
         if allowed.iter().any(|allowed| *allowed > bound) {
             return Err(format!("the floods got {allowed:?} requests (max {bound})"));
         }
@@ -200,6 +223,7 @@ impl Round<'_> {
         self.check_recovery().await
     }
 
+    /// Checks that a new key gets its whole burst on one replica, and then nothing on the next replica.
     async fn check_recovery(&self) -> Result<(), String> {
         sleep(secs(30)).await;
         for key in 0..10 {
@@ -226,21 +250,17 @@ fn run(seed: u64) -> Result<(), String> {
 
     TestCluster::run(seed, async |cluster| {
         cluster.network().set_default(Link { latency: plan.latency / 2..plan.latency, ..Link::default() });
-        for number in 0..3 {
-            start(&cluster, plan.replicas.saturating_sub(cluster.replicas().len()), plan.app()).await;
+        for number in 0..ROUNDS {
+            let missing_replicas = plan.replicas.saturating_sub(cluster.replicas().len());
+            start(&cluster, missing_replicas, plan.app()).await;
 
-            let pause = Fault::Pause(pick(rng, &[ms(40), ms(200), secs(2), secs(15)]));
-            let orders = [DeployOrder::StartFirst, DeployOrder::StopFirst, DeployOrder::InPlace];
-            let deploy = Fault::Deploy(pick(rng, &orders));
-            let fault =
-                pick(rng, &[pause, pause, Fault::Crash, Fault::LostHost, Fault::Join, Fault::Leave, deploy]);
-
+            let fault = Fault::draw(rng);
             let round = Round {
                 cluster: &cluster,
                 plan,
                 number,
                 fault,
-                absent: Cell::new(None),
+                paused_replica: Cell::new(None),
                 was_declared_dead: Cell::new(false),
                 is_over: Cell::new(false),
             };

@@ -8,7 +8,7 @@ use actix_memberlist::metrics::RateLimitMetrics;
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist::testing::memory::Link;
 use actix_memberlist_services::Services;
-use actix_memberlist_services::rate_limit::{RateLimiter, RateLimiterBuilder};
+use actix_memberlist_services::rate_limit::{Decision, RateLimiter, RateLimiterBuilder};
 use futures_util::future::join_all;
 use memberlist_tests::campaign::seeds;
 use memberlist_tests::{ms, secs};
@@ -93,58 +93,110 @@ fn total(cluster: &TestCluster, metric: fn(&RateLimitMetrics) -> u64) -> u64 {
     cluster.all_replicas().iter().map(|replica| metric(&replica.node().metrics().rate_limits["api"])).sum()
 }
 
+/// The allowance of one key in a limiter that runs in a single process. All times are in milliseconds.
+#[derive(Clone, Copy, Default)]
+struct ReferenceKey {
+    /// When the whole burst is available again.
+    full_at: u64,
+}
+
+/// The decision of a [`ReferenceKey`].
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Expected {
+    is_allowed: bool,
+    remaining: u64,
+    wait: u64,
+}
+
+impl ReferenceKey {
+    /// The time in which a key gains one request.
+    const INTERVAL: u64 = 700;
+    /// The time in which a key gains its whole burst.
+    const WINDOW: u64 = BURST as u64 * Self::INTERVAL;
+    /// Exceeds the time that a request needs to reach its owner.
+    const TOLERANCE: u64 = 10;
+
+    /// Returns whether the key gains a request so close to `now` that the latency could decide the result.
+    fn is_near_refill(self, now: u64) -> bool {
+        let phase = self.full_at.wrapping_sub(now).wrapping_add(10 * Self::WINDOW) % Self::INTERVAL;
+        let is_refilling = now < self.full_at + Self::TOLERANCE;
+        is_refilling && !(Self::TOLERANCE..Self::INTERVAL - Self::TOLERANCE).contains(&phase)
+    }
+
+    fn check(&mut self, now: u64, cost: u32) -> Expected {
+        let full_at_if_allowed = self.full_at.max(now) + u64::from(cost) * Self::INTERVAL;
+        let wait = (full_at_if_allowed - now).saturating_sub(Self::WINDOW);
+        let is_allowed = wait == 0;
+        if is_allowed {
+            self.full_at = full_at_if_allowed;
+        }
+
+        let remaining = (Self::WINDOW - self.full_at.saturating_sub(now)) / Self::INTERVAL;
+        Expected { is_allowed, remaining, wait }
+    }
+}
+
+impl Expected {
+    fn assert_matches(&self, decision: &Decision, has_mixed_costs: bool, now: u64) {
+        let Self { is_allowed, remaining, wait } = *self;
+        let tolerance = ms(ReferenceKey::TOLERANCE);
+        assert!(
+            decision.is_allowed == is_allowed
+                && u64::from(decision.remaining) >= remaining
+                && decision.retry_after < ms(wait) + tolerance,
+            "{decision:?} at {now}, not {remaining} and {wait} ms"
+        );
+
+        // A remembered refusal does not know of the cheaper requests that were allowed since.
+        if is_allowed || !has_mixed_costs {
+            assert!(
+                u64::from(decision.remaining) == remaining && decision.retry_after + tolerance > ms(wait),
+                "{decision:?} at {now}"
+            );
+        }
+    }
+}
+
 #[test]
 fn concurrent_callers_get_the_decisions_of_a_single_process() {
-    const INTERVAL: u64 = 700;
-    const WINDOW: u64 = BURST as u64 * INTERVAL;
     for seed in seeds(0..4) {
         TestCluster::run(seed, async |cluster| {
-            start(&cluster, 4, app(10, ms(10 * INTERVAL), |builder| builder.burst(BURST))).await;
-            let (limiters, mut rng) = (ready_limiters(&cluster), Xoshiro256PlusPlus::seed_from_u64(seed));
-            // Opening a link would delay the first request by more than the tolerance below.
+            start(&cluster, 4, app(10, ms(10 * ReferenceKey::INTERVAL), |builder| builder.burst(BURST)))
+                .await;
+            let limiters = ready_limiters(&cluster);
+            // Opening a link would delay the first request by more than the tolerance.
             check_all(&limiters, &mut BTreeMap::new()).await;
-            // The reference: the time at which each key's whole burst is available again, in milliseconds.
-            let (origin, mut now, mut full_at, mut refusals) = (Instant::now(), 0, [0_u64; 8], 0);
+
+            let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+            let mut reference = [ReferenceKey::default(); 8];
+            let origin = Instant::now();
+            let mut now = 0;
+            let mut refusals = 0;
             for _ in 0..2000 {
                 now += rng.random_range(10..200);
                 sleep_until(origin + ms(now)).await;
-                let (key, callers) = (rng.random_range(0..8), rng.random_range(1..6));
+
+                let key: usize = rng.random_range(0..8);
+                let callers = rng.random_range(1..6);
                 let has_mixed_costs = key >= 4;
                 let cost = if has_mixed_costs { rng.random_range(0..4) } else { key as u32 };
-                // A request reaches its owner a little later, which must not decide the result.
-                let phase = full_at[key].wrapping_sub(now).wrapping_add(10 * WINDOW) % INTERVAL;
-                if now < full_at[key] + 10 && !(10..INTERVAL - 10).contains(&phase) {
+                let reference_key = &mut reference[key];
+                if reference_key.is_near_refill(now) {
                     continue;
                 }
-                let mut expected = Vec::new();
-                for _ in 0..callers {
-                    let wanted = full_at[key].max(now) + u64::from(cost) * INTERVAL;
-                    let wait = (wanted - now).saturating_sub(WINDOW);
-                    full_at[key] = if wait == 0 { wanted } else { full_at[key] };
-                    expected.push((wait == 0, (WINDOW - full_at[key].saturating_sub(now)) / INTERVAL, wait));
-                }
+
+                let mut expected: Vec<_> = (0..callers).map(|_| reference_key.check(now, cost)).collect();
                 let name = key.to_string();
                 let checks = (0..callers).map(|_| limiters[rng.random_range(0..4)].check_cost(&name, cost));
                 let mut decisions = join_all(checks).await;
+
+                // Concurrent requests may be decided in any order.
                 decisions.sort_by_key(|decision| (decision.is_allowed, decision.remaining));
                 expected.sort_unstable();
-                for (decision, (is_allowed, remaining, wait)) in decisions.iter().zip(expected) {
-                    let (found, retry_after) = (u64::from(decision.remaining), decision.retry_after);
-                    assert!(
-                        decision.is_allowed == is_allowed
-                            && found >= remaining
-                            && retry_after < ms(wait + 10),
-                        "{decision:?} at {now}, not {remaining} and {wait} ms"
-                    );
-                    // A remembered refusal does not know of the cheaper requests that were allowed since.
-                    if is_allowed || !has_mixed_costs {
-                        assert!(
-                            found == remaining && retry_after + ms(10) > ms(wait),
-                            "{decision:?} at {now}"
-                        );
-                    }
-                    refusals += u32::from(!is_allowed);
+                for (decision, expected) in decisions.iter().zip(&expected) {
+                    expected.assert_matches(decision, has_mixed_costs, now);
                 }
+                refusals += expected.iter().filter(|expected| !expected.is_allowed).count();
             }
             assert!(refusals > 1000 && total(&cluster, |metrics| metrics.fallbacks) == 0, "{refusals}");
         });
