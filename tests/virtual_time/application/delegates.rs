@@ -392,6 +392,8 @@ fn slow_admission_does_not_delay_other_updates() {
         let asked = guarded(&mut world, 3, 0, Behaviour::Late, Behaviour::Prompt).await;
         world.join([1, 2]).await;
         assert_eq!(world.nodes[0].ready(Until::Members(3), TIMEOUT).await, Ok(true));
+
+        // Twenty nodes join through node 1, and then wait at the gate of node 0.
         let before = asked.borrow().len();
         for i in 10..30 {
             let node = world.builder(i).start().await.expect("the node failed to start");
@@ -402,13 +404,15 @@ fn slow_admission_does_not_delay_other_updates() {
             .wait_until(TIMEOUT, |_| asked.borrow().len() > before)
             .await
             .expect("the gate should be called");
+
         world.nodes[1].set_meta("news".into()).await.expect("set_meta failed");
-        let told = |w: &World| w.nodes[0].view().get("n001").is_some_and(|m| m.meta == "news");
+        let has_update = |w: &World| w.nodes[0].view().get("n001").is_some_and(|m| m.meta == "news");
         world
-            .wait_until(secs(2), told)
+            .wait_until(secs(2), has_update)
             .await
             .expect("updates about existing members should still be applied");
         assert_eq!(world.nodes[0].view().alive_count(), 3, "no admission callback should have finished yet");
+
         world
             .wait_until(TIMEOUT, |w| w.nodes[0].view().alive_count() == 23)
             .await

@@ -26,7 +26,8 @@ fn records(i: usize, states: &[MemberState]) -> impl Iterator<Item = Remembered>
     let at = SocketAddr::from(([10, 5, (i / 250) as u8, (i % 250) as u8], 9));
     let mut alive =
         Alive::of(&Member::new(NodeId::new(format!("m{i}"), 1), at, 1, std::time::Instant::now()));
-    (alive.versions.protocol.max, alive.meta) = (2, vec![i as u8; 100].into());
+    alive.versions.protocol.max = 2;
+    alive.meta = vec![i as u8; 100].into();
     states.iter().map(move |state| Remembered { alive: alive.clone(), state: *state })
 }
 
@@ -34,7 +35,8 @@ fn records(i: usize, states: &[MemberState]) -> impl Iterator<Item = Remembered>
 /// that keeps the stream open.
 async fn send_members(world: &World, to: usize, members: impl Iterator<Item = Remembered>) -> Box<dyn Any> {
     let members: Vec<_> = members.collect();
-    let (from, versions) = (members[0].alive.id.clone(), members[0].alive.versions);
+    let from = members[0].alive.id.clone();
+    let versions = members[0].alive.versions;
     let header = StateHeader { from, versions, join: false, tentative: false, members: 0, user_len: 0 };
     send(world, to, &State::encode(header, members.into_iter(), &[])).await
 }

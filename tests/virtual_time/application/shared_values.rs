@@ -137,6 +137,17 @@ fn shared_value_written_right_before_a_leave_is_not_lost() {
 }
 
 #[test]
+fn node_with_an_oversized_shared_value_does_not_start() {
+    paused(async {
+        let world = World::new(11, Config { max_shared_state: 10_000, ..Config::lan() });
+        let notes = Shared::new(Notes::one("big", 1, &"x".repeat(11_000)));
+        let error =
+            world.builder(1).share_value(&notes).start().await.expect_err("the value should be too large");
+        assert!(matches!(error, StartError::Share("notes/1", ShareError::TooLarge { .. })), "{error}");
+    });
+}
+
+#[test]
 fn oversized_shared_value_is_reported_to_the_application() {
     paused(async {
         let config = Config { max_shared_state: 10_000, ..Config::lan() };
@@ -155,10 +166,6 @@ fn oversized_shared_value_is_reported_to_the_application() {
         for i in 2..100 {
             notes.merge(Notes::one("small", i, &"x".repeat(100))).expect("the change should fit");
         }
-        let full = Shared::new(Notes::one("big", 1, &"x".repeat(11_000)));
-        let error =
-            world.builder(1).share_value(&full).start().await.expect_err("the value should be too large");
-        assert!(matches!(error, StartError::Share("notes/1", ShareError::TooLarge { .. })), "{error}");
 
         // The value exceeds the limit once it is merged with another node's value.
         let other = Shared::new(Notes::one("other", 1, &"x".repeat(9_000)));

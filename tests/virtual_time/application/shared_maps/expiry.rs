@@ -1,5 +1,7 @@
 //! TTLs, budgets, `clear` and `close`.
 
+use std::collections::{BTreeSet, HashMap, HashSet};
+
 use actix_memberlist::{Config, MapOptions, SendError, ShareError, Stopped, SyncState};
 use memberlist_tests::log::Log;
 use memberlist_tests::members::with_cluster;
@@ -185,42 +187,49 @@ fn counter_that_restarts_have_filled_warns_and_can_be_replaced() {
 }
 
 #[test]
-fn invalid_options_keys_and_values_are_refused_with_the_reason() {
-    #[derive(serde::Serialize, serde::Deserialize)]
-    struct List(Option<Box<Self>>);
-    #[derive(serde::Serialize, serde::Deserialize)]
-    struct Alert {
-        labels: std::collections::HashSet<u32>,
-    }
-    Log::of(async |log| {
-        let world = World::cluster(7, Config::lan(), 1).await;
+fn invalid_or_conflicting_options_are_refused() {
+    with_cluster(7, Config::lan(), 1, async |world| {
         let node = &world.nodes[0];
         let is_options = |error| matches!(error, ShareError::Options(_));
         assert!(is_options(node.shared_counter_with("n", ttl(1)).await.unwrap_err()));
         assert!(is_options(node.shared_set_with::<u8>("s", ttl(0)).await.unwrap_err()));
-        assert!(is_options(
-            node.shared_set_with::<u8>("s", MapOptions::new().persist("flags.new")).await.unwrap_err()
-        ));
+        let bad_file = MapOptions::new().persist("flags.new");
+        assert!(is_options(node.shared_set_with::<u8>("s", bad_file).await.unwrap_err()));
+
         node.shared_map_with::<u64, i64>("map", ttl(1)).await.unwrap();
         node.shared_map::<u64, i64>("map").await.unwrap();
         assert!(is_options(node.shared_map_with::<u64, i64>("map", ttl(2)).await.unwrap_err()));
         assert!(is_options(node.shared_counter("map").await.unwrap_err()));
+    });
+}
 
-        let error = node
-            .shared_set_with::<std::collections::HashMap<u8, u8>>("s", MapOptions::new())
-            .await
-            .unwrap_err();
+#[test]
+fn keys_without_a_stable_encoding_are_refused_or_logged() {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Alert {
+        labels: HashSet<u32>,
+    }
+
+    Log::of(async |log| {
+        let world = World::cluster(7, Config::lan(), 1).await;
+        let node = &world.nodes[0];
+        let error = node.shared_set_with::<HashMap<u8, u8>>("s", MapOptions::new()).await.unwrap_err();
         assert!(error.to_string().contains("use BTreeMap"), "{error}");
-        node.shared_set("ordered")
-            .await
-            .unwrap()
-            .insert(std::collections::BTreeSet::from([1, 2, 3_u32]))
-            .unwrap();
+
+        node.shared_set("ordered").await.unwrap().insert(BTreeSet::from([1, 2, 3_u32])).unwrap();
         assert_eq!(log.with("equal keys have different encodings").len(), 0);
         node.shared_set("alerts").await.unwrap().insert(Alert { labels: (0..20).collect() }).unwrap();
         assert_eq!(log.with("equal keys have different encodings").len(), 1);
+    });
+}
 
-        let cell = node.shared_cell::<List>("deep").await.unwrap();
+#[test]
+fn too_deeply_nested_value_is_refused_with_the_reason() {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct List(Option<Box<Self>>);
+
+    with_cluster(7, Config::lan(), 1, async |world| {
+        let cell = world.nodes[0].shared_cell::<List>("deep").await.unwrap();
         for depth in 0..200 {
             cell.clear().unwrap();
             match cell.set((0..depth).fold(List(None), |list, _| List(Some(Box::new(list))))) {

@@ -27,7 +27,9 @@ async fn set(map: &Map, key: u32, letter: &str) {
 
 async fn start_large(world: &World, disk: &MemoryStore) -> (Cluster, Map) {
     let (node, map) = start(world, disk).await;
-    (0..ENTRIES - 1).for_each(|key| map.insert(key, "a".repeat(10_000)).unwrap());
+    for key in 0..ENTRIES - 1 {
+        map.insert(key, "a".repeat(10_000)).unwrap();
+    }
     set(&map, ENTRIES - 1, "a").await;
     (node, map)
 }
