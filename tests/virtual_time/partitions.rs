@@ -5,9 +5,9 @@
 //! `cargo test --release -p memberlist-tests --features full partitions:: -- --ignored`.
 
 use std::net::SocketAddr;
-use std::time::{Duration, Instant as Clock};
+use std::time::{Duration, Instant as RealInstant};
 
-use actix_memberlist::{Config, MemberState, Until};
+use actix_memberlist::{Config, Member, MemberState, Metrics, Until, View};
 use memberlist_tests::campaign::{by_tier, seeds};
 use memberlist_tests::{World, addr, paused, secs};
 use rand::SeedableRng;
@@ -31,22 +31,47 @@ struct Split {
     time: Duration,
 }
 
+/// Counts of the cluster's activity.
+#[derive(Debug)]
+struct Activity {
+    suspicions: u64,
+    datagrams: u64,
+    push_pulls: u64,
+}
+
+impl Activity {
+    fn since_start(world: &World) -> Self {
+        Self {
+            suspicions: suspicions(world),
+            datagrams: world.network.stats().datagrams,
+            push_pulls: sum(world, |metrics| metrics.states_dialled),
+        }
+    }
+
+    fn since(&self, earlier: &Self) -> Self {
+        Self {
+            suspicions: self.suspicions - earlier.suspicions,
+            datagrams: self.datagrams - earlier.datagrams,
+            push_pulls: self.push_pulls - earlier.push_pulls,
+        }
+    }
+}
+
 /// The result of one run.
 #[derive(Debug)]
 struct Outcome {
     seed: u64,
-    /// Time from the end of the partition until all views converged.
-    healed: Option<Duration>,
-    /// Number of suspicions raised before convergence, and in the following 30 seconds.
-    suspected: [u64; 2],
-    /// Number of datagrams sent, and of push/pulls started, before convergence.
-    datagrams: u64,
-    exchanges: u64,
+    /// Time from the end of the partition until all views converged, or `None` unless they converged and were
+    /// still correct 30 seconds later.
+    healing_time: Option<Duration>,
+    while_healing: Activity,
+    /// Number of suspicions in the 30 seconds after convergence.
+    later_suspicions: u64,
 }
 
 /// Sums a metric over all nodes.
-fn sum(world: &World, of: impl Fn(&actix_memberlist::Metrics) -> u64) -> u64 {
-    world.nodes.iter().map(|node| of(&node.metrics())).sum()
+fn sum(world: &World, metric: impl Fn(&Metrics) -> u64) -> u64 {
+    world.nodes.iter().map(|node| metric(&node.metrics())).sum()
 }
 
 fn suspicions(world: &World) -> u64 {
@@ -55,109 +80,111 @@ fn suspicions(world: &World) -> u64 {
 
 /// Returns whether each node in `alive` sees exactly those nodes as alive, at their current incarnations.
 fn agree(world: &World, alive: &[usize]) -> bool {
-    let own: Vec<_> = alive.iter().map(|i| world.nodes[*i].view().local().clone()).collect();
-    alive.iter().all(|i| {
-        let view = world.nodes[*i].view();
-        view.alive_count() == alive.len()
-            && own.iter().all(|own| {
-                view.get(own.name()).is_some_and(|held| {
-                    held.state == MemberState::Alive
-                        && held.id == own.id
-                        && held.incarnation == own.incarnation
-                })
-            })
+    let views: Vec<_> = alive.iter().map(|node| world.nodes[*node].view()).collect();
+    views.iter().all(|view| {
+        view.alive_count() == alive.len() && views.iter().all(|peer_view| is_current(view, peer_view.local()))
     })
 }
 
-fn all(world: &World) -> Vec<usize> {
-    (0..world.nodes.len()).collect()
+/// Returns whether a view lists a member as alive, with the instance and incarnation of its own record.
+fn is_current(view: &View, actual: &Member) -> bool {
+    let Some(listed) = view.get(actual.name()) else { return false };
+    listed.state == MemberState::Alive && listed.id == actual.id && listed.incarnation == actual.incarnation
+}
+
+fn all_agree(world: &World) -> bool {
+    let all_nodes: Vec<_> = (0..world.nodes.len()).collect();
+    agree(world, &all_nodes)
 }
 
 async fn cluster(seed: u64, config: Config, nodes: usize) -> World {
     let mut world = World::new(seed, config).unrecorded();
     world.start(nodes).await;
-    for node in &world.nodes[1..] {
-        node.join(&["10.0.0.1:7946"]).await.expect("a node joins");
-    }
-    world.wait_until(MINUTE, |world| agree(world, &all(world))).await.expect("the cluster forms");
+    world.join(1..nodes).await;
+    world.wait_until(MINUTE, all_agree).await.expect("the cluster forms");
     world
 }
 
 /// Splits the nodes into two random sides.
 fn sides(seed: u64, split: Split) -> [Vec<usize>; 2] {
-    let mut one: Vec<_> = (0..split.nodes).collect();
-    one.shuffle(&mut Xoshiro256PlusPlus::seed_from_u64(seed));
-    let other = one.split_off(split.apart);
-    [one, other]
+    let mut nodes: Vec<_> = (0..split.nodes).collect();
+    nodes.shuffle(&mut Xoshiro256PlusPlus::seed_from_u64(seed));
+    let (separated, rest) = nodes.split_at(split.apart);
+    [separated.to_vec(), rest.to_vec()]
 }
 
 fn addrs(side: &[usize]) -> Vec<SocketAddr> {
-    side.iter().map(|i| addr(*i)).collect()
+    side.iter().copied().map(addr).collect()
 }
 
-fn run(seed: u64, split: Split) -> Outcome {
-    paused(async move {
-        let world = cluster(seed, Config::lan(), split.nodes).await;
-        let [one, other] = sides(seed, split);
-        world.network.partition(&addrs(&one), &addrs(&other));
-        sleep(split.time).await;
+/// Partitions a cluster, heals the network, and measures the recovery.
+async fn run(seed: u64, split: Split) -> Outcome {
+    let world = cluster(seed, Config::lan(), split.nodes).await;
+    let [separated, rest] = sides(seed, split);
+    world.network.partition(&addrs(&separated), &addrs(&rest));
+    sleep(split.time).await;
+    for side in [&separated, &rest] {
         // Skip an isolated node, which converges more slowly because its local health degrades first.
-        for side in [&one, &other].into_iter().filter(|side| side.len() > 1) {
+        if side.len() > 1 {
             assert!(agree(&world, side), "seed {seed}: a side has not converged after {:?}", split.time);
         }
-        let exchanges = |world: &World| sum(world, |metrics| metrics.states_dialled);
-        let before = (suspicions(&world), world.network.stats().datagrams, exchanges(&world));
-        world.network.heal();
-        let all = all(&world);
-        let healed = world.wait_until(HEAL_TIMEOUT, |world| agree(world, &all)).await;
-        let then = (suspicions(&world), world.network.stats().datagrams, exchanges(&world));
-        sleep(HEAL_TIMEOUT).await;
-        Outcome {
-            seed,
-            healed: healed.filter(|_| agree(&world, &all)),
-            suspected: [then.0 - before.0, suspicions(&world) - then.0],
-            datagrams: then.1 - before.1,
-            exchanges: then.2 - before.2,
-        }
-    })
+    }
+
+    let before_healing = Activity::since_start(&world);
+    world.network.heal();
+    let healing_time = world.wait_until(HEAL_TIMEOUT, all_agree).await;
+    let after_healing = Activity::since_start(&world);
+
+    sleep(HEAL_TIMEOUT).await;
+    Outcome {
+        seed,
+        healing_time: if all_agree(&world) { healing_time } else { None },
+        while_healing: after_healing.since(&before_healing),
+        later_suspicions: suspicions(&world) - after_healing.suspicions,
+    }
 }
 
 /// Waits for views to converge, and asserts that they stay converged without new suspicions.
-async fn heals(world: &World, seed: u64) {
-    let healed = world.wait_until(HEAL_TIMEOUT, |world| agree(world, &all(world))).await;
+async fn assert_heals(world: &World, seed: u64) {
+    let healed = world.wait_until(HEAL_TIMEOUT, all_agree).await;
     assert!(healed.is_some(), "seed {seed}: {}", world.disagreements(world.nodes.len()));
-    let before = suspicions(world);
+
+    let suspicions_before = suspicions(world);
     sleep(HEAL_TIMEOUT).await;
-    assert!(agree(world, &all(world)) && suspicions(world) == before, "seed {seed}");
+    assert!(all_agree(world) && suspicions(world) == suspicions_before, "seed {seed}");
 }
 
-/// Runs a partition with `count` seeds.
-fn campaign(split: Split, count: u64) {
-    let clock = Clock::now();
-    let outcomes = seeds(1..count + 1).run(|seed| {
-        let outcome = run(seed, split);
-        let [during, after] = outcome.suspected;
-        assert!(outcome.healed.is_some() && after == 0, "{outcome:#?}");
+/// Runs a partition with `seed_count` seeds.
+fn campaign(split: Split, seed_count: u64) {
+    let start = RealInstant::now();
+    let outcomes = seeds(1..seed_count + 1).run(|seed| {
+        let outcome = paused(run(seed, split));
+        assert!(outcome.healing_time.is_some() && outcome.later_suspicions == 0, "{outcome:#?}");
         // Healing two halves must cause no suspicions. An isolated node may still suspect its peers.
-        assert!(during == 0 || split.apart == 1, "{outcome:#?}");
+        assert!(outcome.while_healing.suspicions == 0 || split.apart == 1, "{outcome:#?}");
         outcome
     });
+    print_summary(split, &outcomes, start.elapsed());
+}
 
-    let mut times: Vec<_> = outcomes.iter().filter_map(|outcome| outcome.healed).collect();
+fn print_summary(split: Split, outcomes: &[Outcome], real_time: Duration) {
+    let mut times: Vec<_> = outcomes.iter().filter_map(|outcome| outcome.healing_time).collect();
     times.sort();
-    let most = |of: fn(&Outcome) -> u64| outcomes.iter().map(of).max();
+    let slowest = outcomes.iter().max_by_key(|outcome| outcome.healing_time);
+    let max = |count: fn(&Outcome) -> u64| outcomes.iter().map(count).max();
+
     eprintln!(
         "{split:?}: healed {}, median {:?}, longest {:?} (seed {:?}); at most {:?} suspicions while healing, {:?} \
          after, {:?} datagrams, {:?} exchanges; {:?}",
         times.len(),
         times.get(times.len() / 2),
         times.last(),
-        outcomes.iter().max_by_key(|outcome| outcome.healed).map(|outcome| outcome.seed),
-        most(|outcome| outcome.suspected[0]),
-        most(|outcome| outcome.suspected[1]),
-        most(|outcome| outcome.datagrams),
-        most(|outcome| outcome.exchanges),
-        clock.elapsed(),
+        slowest.map(|outcome| outcome.seed),
+        max(|outcome| outcome.while_healing.suspicions),
+        max(|outcome| outcome.later_suspicions),
+        max(|outcome| outcome.while_healing.datagrams),
+        max(|outcome| outcome.while_healing.push_pulls),
+        real_time,
     );
 }
 
@@ -177,16 +204,17 @@ fn catches_up(seed: u64, compare_views: bool) -> bool {
         // Wait for the push/pull that follows a join.
         sleep(HEAL_TIMEOUT).await;
         assert_eq!(sum(&world, |metrics| metrics.settlings), 0, "no node has missed an update");
+
         world.network.partition(&addrs(&[7]), &addrs(&[0, 1, 2, 3, 4, 5, 6]));
         world.nodes[0].set_meta("new".into()).await.expect("the node is running");
         sleep(secs(2)).await;
         world.network.heal();
-        let all = all(&world);
-        let soon = world.wait_until(secs(5), |world| agree(world, &all)).await.is_some();
+
+        let has_caught_up = world.wait_until(secs(5), all_agree).await.is_some();
         if !compare_views {
             assert_eq!(sum(&world, |metrics| metrics.settlings), 0);
         }
-        soon
+        has_caught_up
     })
 }
 
@@ -227,7 +255,7 @@ fn hundred_nodes_merge_within_30s_after_a_25_hour_partition() {
         sleep(DAY).await;
         assert!(agree(&world, &alone) && agree(&world, &one) && agree(&world, &other));
         world.network.heal();
-        heals(&world, 1).await;
+        assert_heals(&world, 1).await;
     });
 }
 
@@ -240,7 +268,7 @@ fn halves_do_not_meet_again_with_a_heal_interval_of_zero() {
         world.network.partition(&addrs(&[0, 1, 2, 3]), &addrs(&[4, 5, 6, 7]));
         sleep(10 * MINUTE).await;
         world.network.heal();
-        assert_eq!(world.wait_until(10 * MINUTE, |world| agree(world, &all(world))).await, None);
+        assert_eq!(world.wait_until(10 * MINUTE, all_agree).await, None);
         assert!(agree(&world, &[0, 1, 2, 3]) && agree(&world, &[4, 5, 6, 7]));
         assert_eq!(sum(&world, |metrics| metrics.heal_attempts), 0);
     });
@@ -257,9 +285,9 @@ fn one_way_partition_heals() {
                 }
             }
             sleep(10 * MINUTE).await;
-            assert!(!agree(&world, &all(&world)), "seed {seed}: the cut had no effect");
+            assert!(!all_agree(&world), "seed {seed}: the cut had no effect");
             world.network.heal();
-            heals(&world, seed).await;
+            assert_heals(&world, seed).await;
         });
     }
 }
@@ -314,7 +342,7 @@ fn restarted_node_without_seeds_is_found() {
         let gone = world.wait_until(MINUTE, |world| world.all_hold([0, 1, 3, 4], 2, MemberState::Dead)).await;
         assert!(gone.is_some());
         world.nodes[2] = world.builder(2).rng_seed(1000).start().await.expect("a node starts");
-        let found = world.wait_until(HEAL_TIMEOUT, |world| agree(world, &all(world))).await;
+        let found = world.wait_until(HEAL_TIMEOUT, all_agree).await;
         assert!(found.is_some(), "{}", world.disagreements(5));
     });
 }
@@ -334,7 +362,7 @@ fn unreachable_seed_is_joined_once_it_is_reachable() {
         sleep(10 * MINUTE).await;
         assert!(agree(&world, &[0, 1]) && agree(&world, &[2, 3]));
         world.network.heal();
-        assert!(world.wait_until(HEAL_TIMEOUT, |world| agree(world, &all(world))).await.is_some());
+        assert!(world.wait_until(HEAL_TIMEOUT, all_agree).await.is_some());
     });
 }
 
@@ -402,7 +430,7 @@ fn a_join_merges_two_halves_that_have_forgotten_each_other() {
         );
         let joined = world.nodes[1].join(&["10.0.0.1:7946"]).await.expect("the join succeeds");
         assert_eq!(joined.reached.len(), 1);
-        assert!(agree(&world, &all(&world)), "{}", world.disagreements(2));
+        assert!(all_agree(&world), "{}", world.disagreements(2));
     });
 }
 
