@@ -52,13 +52,16 @@ fn most_accused(seed: u64, n: usize, config: Config) -> (usize, usize) {
         world.network.share_processor((0..n).map(addr), work);
         start(&mut world, n).await;
         sleep(secs(5)).await;
-        let (mut suspect, mut dead) = (0, 0);
+
+        let count = |state| world.nodes.iter().map(|node| node.view().count(state)).sum::<usize>();
+        let mut peak_suspect = 0;
+        let mut peak_dead = 0;
         for _ in 0..600 {
-            let of = |state| world.nodes.iter().map(|node| node.view().count(state)).sum::<usize>();
-            (suspect, dead) = (suspect.max(of(MemberState::Suspect)), dead.max(of(MemberState::Dead)));
+            peak_suspect = peak_suspect.max(count(MemberState::Suspect));
+            peak_dead = peak_dead.max(count(MemberState::Dead));
             sleep(ms(100)).await;
         }
-        (suspect, dead)
+        (peak_suspect, peak_dead)
     })
 }
 

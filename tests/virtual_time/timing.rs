@@ -48,20 +48,24 @@ fn crash_is_known_to_all_within_the_bounds_of_the_paper() {
 /// the isolated node has already received one suspicion.
 async fn missed_dead_message(seed: u64, has_suspicion: bool) -> Duration {
     const NODES: usize = 40;
-    let (late, ended) = (NODES - 2, NODES - 1);
+    const ISOLATED: usize = NODES - 2;
+    const CRASHED: usize = NODES - 1;
+
     let world = World::cluster(seed, Config::lan(), NODES).await;
     // Wait for the push/pulls that follow a join.
     tokio::time::sleep(secs(10)).await;
-    let others: Vec<_> = (0..NODES).filter(|i| *i != late).map(addr).collect();
-    world.network.partition(&[addr(late)], &others);
+
+    let peers: Vec<_> = (0..NODES).filter(|node| *node != ISOLATED).map(addr).collect();
+    world.network.partition(&[addr(ISOLATED)], &peers);
     if has_suspicion {
-        world.accuse(late, ended, "n000");
+        world.accuse(ISOLATED, CRASHED, "n000");
     }
-    world.kill(ended).await;
+    world.kill(CRASHED).await;
     tokio::time::sleep(secs(2)).await;
+
     world.network.heal();
-    let dead = |world: &World| world.all_hold([late], ended, MemberState::Dead);
-    world.wait_until(secs(300), dead).await.expect("a crash is noticed")
+    let is_declared_dead = |world: &World| world.all_hold([ISOLATED], CRASHED, MemberState::Dead);
+    world.wait_until(secs(300), is_declared_dead).await.expect("a crash is noticed")
 }
 
 #[test]

@@ -122,16 +122,21 @@ impl Handler<Deposit> for Account {
 
     fn handle(&mut self, Deposit(id): Deposit, _: &mut Context<Self>) -> Self::Result {
         self.branch.ledger.borrow_mut().begin(&self.key, self.place, id);
-        let (branch, key, fence, balance) =
-            (self.branch.clone(), self.key.clone(), self.fence, self.balance + 1);
-        let written = async move { branch.storage.write(&key, fence, (id, balance), branch.delay()).await };
-        AtomicResponse::new(Box::pin(written.into_actor(self).map(move |is_written, account, ctx| {
+
+        let branch = self.branch.clone();
+        let key = self.key.clone();
+        let fence = self.fence;
+        let balance = self.balance + 1;
+        let write = async move { branch.storage.write(&key, fence, (id, balance), branch.delay()).await };
+
+        let response = write.into_actor(self).map(move |is_written, account, ctx| {
             account.branch.ledger.borrow_mut().work(&account.key, account.place);
             account.balance = balance;
             if !is_written {
                 ctx.stop();
             }
             is_written.then_some(balance)
-        })))
+        });
+        AtomicResponse::new(Box::pin(response))
     }
 }

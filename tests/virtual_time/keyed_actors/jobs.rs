@@ -14,8 +14,9 @@ use super::lease_store::Condition;
 type Steps = Rc<RefCell<Vec<(usize, FencingToken)>>>;
 
 fn stand_by(bank: &Bank, i: usize, steps: &Steps) {
-    let (process, steps) = (&bank.processes[i], steps.clone());
+    let process = &bank.processes[i];
     let fenced = process.services.fenced(process.lease_store.clone());
+    let steps = steps.clone();
     process.program.spawn(async move {
         let job = async |token| loop {
             steps.borrow_mut().push((i, token));

@@ -1,6 +1,7 @@
 //! Planned moves: how many keys move, how long they stall, and which states are handed off. Also the cost of
 //! idle keys.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -18,8 +19,10 @@ use super::lease_store::Condition;
 /// Starts the actors of the first `n` keys.
 async fn touch(bank: &Bank, n: usize) {
     let from = &bank.processes[bank.running()[0]];
-    let deposits = stream::iter(keys(n)).map(|key| from.deposit(&key, secs(10))).buffer_unordered(500);
-    deposits.for_each(async |balance| assert!(matches!(balance, Ok(Some(_))), "{balance:?}")).await;
+    let mut results = stream::iter(keys(n)).map(|key| from.deposit(&key, secs(10))).buffer_unordered(500);
+    while let Some(balance) = results.next().await {
+        assert!(matches!(balance, Ok(Some(_))), "{balance:?}");
+    }
 }
 
 /// Returns the number of keys that have started a new actor since the last call.
@@ -59,27 +62,30 @@ fn join_or_leave_among_ten_nodes_moves_about_a_tenth_of_the_keys_with_their_stat
 /// Sends requests to `n` keys in a loop, from the first node, while `during` runs. Returns the maximum
 /// latency of each key that moved.
 async fn stalls(bank: &mut Bank, n: usize, during: impl AsyncFnOnce(&mut Bank)) -> Vec<Duration> {
-    let (from, asks) = (bank.processes[0].clone(), Rc::new(std::cell::Cell::new(true)));
-    let callers = keys(n).map(|key| {
-        let (from, asks) = (from.clone(), asks.clone());
-        spawn(async move {
-            let mut longest = Duration::ZERO;
-            while asks.get() {
+    let is_traffic_on = Rc::new(Cell::new(true));
+    let mut callers = Vec::new();
+    for key in keys(n) {
+        let process = bank.processes[0].clone();
+        let is_traffic_on = is_traffic_on.clone();
+        callers.push(spawn(async move {
+            let mut max_latency = Duration::ZERO;
+            while is_traffic_on.get() {
                 let begin = Instant::now();
-                assert!(matches!(from.deposit(&key, secs(20)).await, Ok(Some(_))));
-                longest = longest.max(begin.elapsed());
+                assert!(matches!(process.deposit(&key, secs(20)).await, Ok(Some(_))));
+                max_latency = max_latency.max(begin.elapsed());
                 sleep(ms(40)).await;
             }
-            (key, longest)
-        })
-    });
-    let callers: Vec<_> = callers.collect();
+            (key, max_latency)
+        }));
+    }
+
     during(bank).await;
     sleep(secs(2)).await;
-    asks.set(false);
-    let longest = join_all(callers).await.into_iter().map(Result::unwrap);
-    let moved = longest.filter(|(key, _)| bank.ledger.borrow().starts[key].len() > 1);
-    let mut stalls: Vec<_> = moved.map(|(_, longest)| longest).collect();
+    is_traffic_on.set(false);
+
+    let latencies = join_all(callers).await.into_iter().map(Result::unwrap);
+    let moved = latencies.filter(|(key, _)| bank.ledger.borrow().starts[key].len() > 1);
+    let mut stalls: Vec<_> = moved.map(|(_, max_latency)| max_latency).collect();
     stalls.sort();
     stalls
 }

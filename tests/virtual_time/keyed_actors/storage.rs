@@ -72,7 +72,8 @@ impl Storage {
     /// Raises the fence to `token`, or by one if `token` is `None`, and reads the row. Returns the fence and
     /// the balance, or `None` if a newer actor owns the key.
     pub async fn load(&self, key: &str, token: Option<u64>, delay: Duration) -> Option<(u64, u64)> {
-        let (key, bug) = (key.to_owned(), self.bug);
+        let key = key.to_owned();
+        let bug = self.bug;
         let load = move |tables: &mut Tables| {
             let row = tables.rows.entry(key).or_default();
             let token = token.unwrap_or(row.seen + 1);
@@ -93,15 +94,20 @@ impl Storage {
         (deposit, balance): (u64, u64),
         delay: Duration,
     ) -> bool {
-        let (key, bug) = (key.to_owned(), self.bug);
+        let key = key.to_owned();
+        let bug = self.bug;
         let write = move |tables: &mut Tables| {
             let row = tables.rows.entry(key).or_default();
             if token < row.fence && bug != Some(FencingBug::FenceNotCompared) {
                 tables.stale_writes_refused += 1;
                 return false;
             }
-            tables.stale_writes_accepted += u64::from(token < row.seen);
-            (row.fence, row.balance) = (row.fence.max(token), balance);
+            if token < row.seen {
+                tables.stale_writes_accepted += 1;
+            }
+
+            row.fence = row.fence.max(token);
+            row.balance = balance;
             row.deposits.push(deposit);
             true
         };

@@ -240,17 +240,21 @@ fn restarted(remembers: bool) {
         let store = MemoryStore::new();
         for i in 0..5 {
             let builder = world.builder(i).key(key(1));
-            world.nodes.push(started(if i == 1 { builder.memory_store(&store) } else { builder }).await);
+            let builder = if i == 1 { builder.memory_store(&store) } else { builder };
+            world.nodes.push(started(builder).await);
         }
         let seed = ["10.0.0.1:7946"];
         join_all(world.nodes[1..].iter().map(|node| node.join(&seed))).await;
         world.all_see(5, secs(30)).await;
         sleep(secs(30)).await;
-        let last = world.id(1).run();
+
+        let previous_run = world.id(1).run();
         world.kill(1).await;
         log.clear();
-        let again = world.builder(1).seed(99).key(key(1));
-        world.nodes[1] = started(if remembers { again.memory_store(&store) } else { again }).await;
+        let builder = world.builder(1).seed(99).key(key(1));
+        let builder = if remembers { builder.memory_store(&store) } else { builder };
+        world.nodes[1] = started(builder).await;
+
         // Peers ping the old instance as soon as its connections close. Only a node with a rejoin file can
         // recognize these packets.
         sleep(secs(3)).await;
@@ -260,25 +264,35 @@ fn restarted(remembers: bool) {
         assert!(world.nodes[1].metrics().dropped["seal"] > 0);
         assert_eq!(log.with("decryption failed shortly after startup").is_empty(), remembers);
 
-        // Build a delayed packet for the old instance, and a packet that was modified after encryption.
-        let keys = [key(1)];
-        let guard = PacketCodec::new(&Config::lan(), Labels::new(""), Some(&keys), EncryptionMode::Required);
-        let (mut guard, mut body) = (guard.expect("a valid codec configuration"), [0; 100]);
-        let mut packer = Packer::body(&mut body);
-        assert!(packer.push(&Message::Nack(Nack { seq: 1 })));
-        let (body, mut late, mut forged) = (packer.finish().expect("a message"), Vec::new(), Vec::new());
-        guard.wrap(7, Some(last), &body, &mut late).expect("a key");
-        guard.wrap(7, Some(world.id(1).run()), &body, &mut forged).expect("a key");
-        *forged.last_mut().expect("a byte") ^= 1;
-        let sender = world.network.bind(addr(9)).await.expect("a free address");
-        let late_packets = || log.with("addressed to a previous instance of this node").len();
-        let before = late_packets();
-        sender.try_send(&late, addr(1)).expect("the queue has capacity");
-        sleep(secs(1)).await;
-        assert_eq!(late_packets(), before + 1, "{:#?}", log.lines());
-        assert_eq!(warnings(&log, 1, "packet dropped").len(), 0, "{:#?}", log.lines());
-        sender.try_send(&forged, addr(1)).expect("the queue has capacity");
-        sleep(secs(1)).await;
-        assert_eq!(warnings(&log, 1, "decryption failed").len(), 1, "{:#?}", log.lines());
+        assert_only_a_forged_packet_causes_a_warning(&world, &log, previous_run).await;
     });
+}
+
+/// Sends node 1 a delayed packet for its previous instance, and then a packet that was modified after encryption.
+async fn assert_only_a_forged_packet_causes_a_warning(world: &World, log: &Log, previous_run: u64) {
+    let mut buffer = [0; 100];
+    let mut packer = Packer::body(&mut buffer);
+    assert!(packer.push(&Message::Nack(Nack { seq: 1 })));
+    let body = packer.finish().expect("a message");
+
+    let keys = [key(1)];
+    let mut codec = PacketCodec::new(&Config::lan(), Labels::new(""), Some(&keys), EncryptionMode::Required)
+        .expect("a valid codec configuration");
+    let mut late = Vec::new();
+    codec.wrap(7, Some(previous_run), &body, &mut late).expect("a key");
+    let mut forged = Vec::new();
+    codec.wrap(7, Some(world.id(1).run()), &body, &mut forged).expect("a key");
+    *forged.last_mut().expect("a byte") ^= 1;
+
+    let sender = world.network.bind(addr(9)).await.expect("a free address");
+    let late_packets = || log.with("addressed to a previous instance of this node").len();
+    let late_packets_before = late_packets();
+    sender.try_send(&late, addr(1)).expect("the queue has capacity");
+    sleep(secs(1)).await;
+    assert_eq!(late_packets(), late_packets_before + 1, "{:#?}", log.lines());
+    assert_eq!(warnings(log, 1, "packet dropped").len(), 0, "{:#?}", log.lines());
+
+    sender.try_send(&forged, addr(1)).expect("the queue has capacity");
+    sleep(secs(1)).await;
+    assert_eq!(warnings(log, 1, "decryption failed").len(), 1, "{:#?}", log.lines());
 }

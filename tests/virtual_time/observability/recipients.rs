@@ -82,7 +82,9 @@ async fn lose(recipient: &Recipient<Job>, message: fn() -> Job, waits: bool) {
         let results = join_all((0..20).map(|_| recipient.send(message()))).await;
         assert!(results.iter().all(Result::is_err), "{results:?}");
     } else {
-        (0..20).for_each(|_| recipient.do_send(message()));
+        for _ in 0..20 {
+            recipient.do_send(message());
+        }
         sleep(secs(50)).await;
     }
 }

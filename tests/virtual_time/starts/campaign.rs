@@ -69,9 +69,15 @@ impl Campaign {
 
     async fn run_episodes(&mut self, later_episodes: Vec<Episode>) -> Verdict {
         narrate(|| format!("{:?}", self.plan));
-        EXTRA_HOSTS.for_each(|host| self.network.unplug(addr(host)));
-        self.first_hosts().for_each(|host| self.make_idle(host));
-        self.first_hosts().skip(self.plan.replicas).for_each(|host| self.dns.publish(host, None));
+        for host in EXTRA_HOSTS {
+            self.network.unplug(addr(host));
+        }
+        for host in self.first_hosts() {
+            self.make_idle(host);
+        }
+        for host in self.first_hosts().skip(self.plan.replicas) {
+            self.dns.publish(host, None);
+        }
 
         for episode in [Episode::FirstStart(self.plan.first_start)].into_iter().chain(later_episodes) {
             narrate(|| format!("{episode:?}"));
@@ -173,7 +179,9 @@ impl Campaign {
 
     /// Connects a host to the network, behind the firewalls that its release has.
     fn connect(&self, host: usize, defect: Option<Defect>) {
-        ports(host).into_iter().for_each(|addr| self.network.plug_in(addr));
+        for addr in ports(host) {
+            self.network.plug_in(addr);
+        }
         if let Some(Defect::Firewall(blocked)) = defect {
             self.firewalls.block(addr(host), Some(blocked));
         }
@@ -210,9 +218,13 @@ impl Campaign {
 
     fn make_idle(&self, host: usize) {
         self.firewalls.block(addr(host), None);
-        (0..self.hosts).for_each(|other| self.set_cut(host, other, false));
+        for other in 0..self.hosts {
+            self.set_cut(host, other, false);
+        }
         if self.plan.are_idle_hosts_silent {
-            ports(host).into_iter().for_each(|addr| self.network.unplug(addr));
+            for addr in ports(host) {
+                self.network.unplug(addr);
+            }
         }
     }
 

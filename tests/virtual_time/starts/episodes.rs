@@ -182,7 +182,9 @@ impl Campaign {
     async fn partition(&mut self, hosts: &[usize], duration: Duration) -> Verdict {
         for (is_cut, duration) in [(true, duration), (false, OBSERVATION_TIME)] {
             for replica in self.healthy() {
-                hosts.iter().for_each(|host| self.set_cut(*host, replica.host, is_cut));
+                for &host in hosts {
+                    self.set_cut(host, replica.host, is_cut);
+                }
             }
             self.watch(duration).await?;
         }
@@ -192,7 +194,9 @@ impl Campaign {
     /// Checks that replicas become ready without a restart once their firewalls are corrected.
     async fn remove_firewalls(&mut self, defect: Defect, hosts: &[usize]) -> Verdict {
         narrate(|| "the firewalls are removed".into());
-        hosts.iter().for_each(|host| self.firewalls.block(addr(*host), None));
+        for &host in hosts {
+            self.firewalls.block(addr(host), None);
+        }
         for replica in self.replicas.iter_mut().filter(|replica| replica.defect.is_some()) {
             replica.may_found = true;
             replica.may_go_unnoticed = true;

@@ -30,7 +30,9 @@ impl Campaign {
             Fault::FailingStarts(failure) => self.fail_starts(failure).await,
             Fault::ScaleDown { round_trip } => {
                 let leaving = self.choose(Victims::Half);
-                leaving.iter().for_each(|replica| self.set_round_trip(replica, Some(round_trip)));
+                for replica in &leaving {
+                    self.set_round_trip(replica, Some(round_trip));
+                }
                 self.terminate(&leaving).await;
             }
             Fault::StopAll => {
