@@ -3,7 +3,7 @@
 //! The node that receives the request builds a list of [`Cause`]s in three steps.
 //!
 //! 1. **Collect.** The node requests a [`Report`] from every live member. A [`Finding`] has a [`Kind`], its
-//!    culprits and an age. Findings have three sources:
+//!    culprits (the members at fault) and an age. Findings have three sources:
 //!    - Each member checks itself ([`local`]) and includes the findings in its report.
 //!    - The queried node reports the dead and unreachable members in its own view ([`failed`]), and the members
 //!      that sent no report.
@@ -29,6 +29,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use actix_memberlist::View;
 use serde::Serialize;
 
 use crate::reports;
@@ -39,14 +40,14 @@ mod causes;
 mod compare;
 pub(crate) mod failed;
 pub(crate) mod finding;
-pub(crate) mod jobs;
+mod jobs;
 mod joining;
 mod keyed;
 mod kind;
 pub(crate) mod local;
 mod maps;
 mod message_types;
-pub(crate) mod network;
+mod network;
 pub(crate) mod onsets;
 pub(crate) mod paths;
 mod pings;
@@ -59,9 +60,13 @@ mod released;
 mod views;
 mod warnings;
 
-use self::causes::{Cause, Located};
+use self::causes::Cause;
 pub(crate) use self::failed::{flapping, own_probation};
-use self::finding::{Finding, Kind, finding, list_names};
+use self::finding::{Finding, Kind, Located, finding, list_names};
+use self::reach::Reach;
+
+/// The reports that have arrived, by the name of their sender.
+type ReportsByName<'a> = BTreeMap<&'a str, &'a Report>;
 
 /// The result of a diagnosis.
 #[derive(Serialize)]
@@ -73,88 +78,130 @@ pub(crate) struct Diagnosis {
 
 /// Diagnoses the whole cluster.
 pub(crate) async fn all(admin: &AdminState) -> Diagnosis {
-    let reports = reports::all(admin).await;
+    let responses = reports::all(admin).await;
+    let reports: ReportsByName<'_> = responses
+        .iter()
+        .filter_map(|(name, response)| Some((name.as_str(), response.as_ref().ok()?)))
+        .collect();
     let view = admin.node.view();
-    let here = |finding| (view.local().name().to_owned(), finding);
-    let known: BTreeMap<_, _> =
-        reports.iter().filter_map(|(name, report)| Some((name.as_str(), report.as_ref().ok()?))).collect();
 
-    let mut found: Vec<_> = failed::of(&admin.node).into_iter().map(here).collect();
-    found.extend(failed::unreachable(&admin.node, &view).map(here));
-    found.extend(failed::unseen(reported(&known, |report| &report.failed), &view, &found, known.len()));
-    found.extend(unreached(&known));
-    found.extend(compare::findings(&known));
-    found.extend(views::findings(admin, &known).await);
-    found.extend(reported(&known, |report| &report.findings));
-    network::blame_network_for_udp(&mut found, known.len());
-    // A member that has admitted another node under this node's name refuses this node's requests.
-    if !causes::blamed(&found, &[Kind::DuplicateName]).contains(view.local().name()) {
-        found.extend(silent(&reports, &causes::disturbed_members(&found)).map(here));
-    }
+    let mut findings = collect_findings(admin, &view, &reports).await;
+    add_unresponsive_members(&mut findings, &responses, view.local().name());
+    reduce_to_causes(&mut findings, &reports);
 
-    drop_unreliable(&mut found, known.len() > 1);
-    joining::keep_one_cause(&mut found);
-    causes::drop_side_effects(&mut found);
-    failed::merge_pauses(&mut found);
-    jobs::prefer_failures(&mut found);
-    maps::prefer_failing_disks(&mut found);
-    message_types::combine_nodes(&mut found);
-    let mut hints = reported(&known, |report| &report.hints);
-    if found.iter().any(|(_, found)| matches!(found.about, Kind::ProxyRefused | Kind::Unverified)) {
-        hints.retain(|(_, hint)| hint.about != Kind::Proxy);
-    }
-    readiness::add(&view, &known, &mut found, &mut hints);
+    let mut hints = collect_hints(&reports, &findings);
+    readiness::add_unready_members(&view, &reports, &mut findings, &mut hints);
 
     let now = admin.node.now();
-    Diagnosis { findings: causes::merge(&found, now), hints: causes::merge(&hints, now) }
+    Diagnosis { findings: causes::merge(&findings, now), hints: causes::merge(&hints, now) }
 }
 
-/// Returns one list of findings from each report.
-fn reported(known: &BTreeMap<&str, &Report>, list: fn(&Report) -> &Vec<Finding>) -> Vec<Located> {
-    let located = known.iter().flat_map(|(name, report)| {
-        list(report).iter().map(|finding| ((*name).to_owned(), released::upgrade(finding.clone())))
-    });
-    located.collect()
+async fn collect_findings(admin: &AdminState, view: &View, reports: &ReportsByName<'_>) -> Vec<Located> {
+    // The failed members, from this node's view and from the views of its peers.
+    let mut findings = Vec::new();
+    for finding in failed::dead_and_flapping(&admin.node) {
+        findings.push(finding.located_at(view.local().name()));
+    }
+    if let Some(finding) = failed::unreachable(&admin.node, view) {
+        findings.push(finding.located_at(view.local().name()));
+    }
+    let reported_failures = from_each_report(reports, |report| &report.failed);
+    let missed_failures = failed::missed_by_this_node(reported_failures, view, &findings, reports.len());
+    findings.extend(missed_failures);
+
+    // The problems that a comparison of the reports reveals.
+    findings.extend(path_findings(reports));
+    findings.extend(compare::findings(reports));
+    findings.extend(views::findings(admin, reports).await);
+
+    // The problems that each member has found by checking itself.
+    findings.extend(from_each_report(reports, |report| &report.findings));
+    network::blame_network_for_udp(&mut findings, reports.len());
+    findings
 }
 
-/// An isolated node sees all peers as lost, so those findings carry no information. A node that receives
-/// reports from peers is not isolated.
-fn drop_unreliable(found: &mut Vec<Located>, has_peer_reports: bool) {
-    let is_alone = !has_peer_reports && found.iter().any(|(_, found)| found.about == Kind::Alone);
-    found.retain(|(_, found)| match found.about {
-        Kind::Alone => !has_peer_reports,
-        Kind::Cut | Kind::Dead | Kind::Unreachable | Kind::Reach | Kind::Silent => !is_alone,
-        _ => true,
-    });
+/// Concatenates the lists of findings that `select` takes from the reports.
+fn from_each_report(reports: &ReportsByName<'_>, select: fn(&Report) -> &Vec<Finding>) -> Vec<Located> {
+    let mut findings = Vec::new();
+    for (name, report) in reports {
+        for finding in select(report) {
+            let upgraded = released::upgrade(finding.clone());
+            findings.push(upgraded.located_at(name));
+        }
+    }
+    findings
 }
 
 /// Returns the findings about packet loss and blocked paths. Ignores UDP to and from the nodes that have
 /// fallen back to TCP, because those nodes report the cause themselves.
-fn unreached(known: &BTreeMap<&str, &Report>) -> Vec<Located> {
-    let has_fallen_back =
-        |report: &Report| report.findings.iter().any(|found| found.about == Kind::UdpFallback);
-    let without_udp: BTreeSet<_> =
-        known.iter().filter(|(_, report)| has_fallen_back(report)).map(|(name, _)| *name).collect();
-    let reach: Vec<_> = known
-        .values()
-        .map(|report| {
-            let is_explained = has_fallen_back(report);
-            let rest = report.reach.without_udp_to(|to| is_explained || without_udp.contains(to));
-            reach::Reach { has_fallen_back: is_explained, ..rest }
-        })
+fn path_findings(reports: &ReportsByName<'_>) -> Vec<Located> {
+    let nodes_without_udp: BTreeSet<&str> = reports
+        .iter()
+        .filter(|(_, report)| report.findings.iter().any(|finding| finding.about == Kind::UdpFallback))
+        .map(|(name, _)| *name)
         .collect();
-    let reach = known.keys().copied().zip(&reach).collect();
-    reach::unreached(&reach)
+
+    let mut reach_by_node = BTreeMap::new();
+    for (name, report) in reports {
+        let has_fallen_back = nodes_without_udp.contains(name);
+        let remaining =
+            report.reach.without_udp_to(|peer| has_fallen_back || nodes_without_udp.contains(peer));
+        reach_by_node.insert(*name, Reach { has_fallen_back, ..remaining });
+    }
+    reach::findings(&reach_by_node)
 }
 
-/// Returns a finding about the members that did not respond to the report request, except those in
-/// `explained`.
-fn silent(reports: &Reports, explained: &BTreeSet<String>) -> Option<Finding> {
-    let silent = reports.iter().filter(|(_, report)| matches!(report, Err(NoReport::Silent)));
-    let names: Vec<_> =
-        silent.map(|(name, _)| name.as_str()).filter(|name| !explained.contains(*name)).collect();
+/// Adds a finding about the members that did not respond to the request for a report, unless other findings
+/// explain why.
+fn add_unresponsive_members(findings: &mut Vec<Located>, responses: &Reports, local_name: &str) {
+    // A member that has admitted another node under this node's name refuses this node's requests.
+    if causes::blamed(findings, &[Kind::DuplicateName]).contains(local_name) {
+        return;
+    }
+
+    let explained = causes::disturbed_members(findings);
+    let names: Vec<_> = responses
+        .iter()
+        .filter(|(_, response)| matches!(response, Err(NoReport::Silent)))
+        .map(|(name, _)| name.as_str())
+        .filter(|name| !explained.contains(*name))
+        .collect();
+    if names.is_empty() {
+        return;
+    }
+
     let text = format!("{} did not respond to the request for a report", list_names(&names));
-    (!names.is_empty()).then(|| finding(Kind::Silent, text).blaming(&names))
+    findings.push(finding(Kind::Silent, text).blaming(&names).located_at(local_name));
+}
+
+/// Drops or combines the findings that other findings explain.
+fn reduce_to_causes(findings: &mut Vec<Located>, reports: &ReportsByName<'_>) {
+    let has_peer_reports = reports.len() > 1;
+    if has_peer_reports {
+        // A node that receives reports from peers is not isolated.
+        findings.retain(|Located { finding, .. }| finding.about != Kind::Alone);
+    } else if causes::has_any(findings, &[Kind::Alone]) {
+        // An isolated node sees all peers as lost, so those findings carry no information.
+        findings.retain(|Located { finding, .. }| {
+            !matches!(finding.about, Kind::Cut | Kind::Dead | Kind::Unreachable | Kind::Reach | Kind::Silent)
+        });
+    }
+
+    joining::keep_one_cause(findings);
+    causes::drop_side_effects(findings);
+    failed::merge_pauses(findings);
+    jobs::prefer_failures(findings);
+    maps::prefer_failing_disks(findings);
+    message_types::combine_nodes(findings);
+}
+
+/// Returns the members' hints. Omits the hint about a proxy if a finding already reports the proxy.
+fn collect_hints(reports: &ReportsByName<'_>, findings: &[Located]) -> Vec<Located> {
+    let mut hints = from_each_report(reports, |report| &report.hints);
+    if causes::has_any(findings, &[Kind::ProxyRefused, Kind::Unverified]) {
+        hints.retain(|hint| hint.finding.about != Kind::Proxy);
+    }
+    hints
 }
 
 #[cfg(test)]
@@ -170,8 +217,10 @@ mod tests {
             let reach = json!({ "losses": { to: { "share": 1.0, "missed": 9 } }, "blocked": blocked });
             serde_json::from_value(json!({ "reach": reach })).unwrap()
         };
-        let count = |one, other| unreached(&BTreeMap::from([("n1", one), ("n2", other)])).len();
-        let (udp, tcp, peer) = (report("n2", "UDP"), report("n2", "TCP"), report("n1", "UDP"));
+        let count = |first, second| path_findings(&BTreeMap::from([("n1", first), ("n2", second)])).len();
+        let udp = report("n2", "UDP");
+        let tcp = report("n2", "TCP");
+        let peer = report("n1", "UDP");
         let fallen_back = Report { findings: vec![finding(Kind::UdpFallback, "")], ..peer.clone() };
         assert_eq!([count(&udp, &peer), count(&udp, &fallen_back), count(&tcp, &fallen_back)], [1, 0, 1]);
     }

@@ -1,19 +1,18 @@
 //! Reduces the findings of all nodes, so that each root cause is reported once. Side effects are dropped,
 //! and findings with the same cause are merged.
+//!
+//! The culprits of a finding are the members that it blames. Its reporters are the members that observed it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
 
-use super::finding::{Finding, Kind, MAX_NAMES, list_names};
+use super::finding::{Kind, Located, MAX_NAMES, list_names, to_strings};
 use super::kind::Severity;
 
 /// Maximum number of reporters that are listed for one cause.
 const MAX_REPORTERS: usize = 20;
-
-/// A finding, and the member at which it was found.
-pub(super) type Located = (String, Finding);
 
 /// One cause, as `doctor` presents it.
 #[derive(Debug, Serialize)]
@@ -27,35 +26,30 @@ pub(super) struct Cause {
     reporter_count: usize,
     /// The start time, by the clock of the queried node.
     since: Option<String>,
+    /// The age of the oldest finding.
     pub(super) seconds: Option<u64>,
     pub(super) advice: String,
-    /// The CLI of version 0.1.2 prints `at` and `text`.
+    /// The node of the finding that represents the cause. The CLI of version 0.1.2 prints `at` and `text`.
     at: String,
     text: String,
 }
 
 impl Cause {
-    /// Merges a finding with the findings of other members about the same cause.
-    fn new((at, finding): &Located, others: &[&Located], now: SystemTime) -> Self {
-        let also_at: Vec<_> = others.iter().map(|(node, _)| node.as_str()).collect();
-        let text = match also_at.len() {
-            0 => finding.text.clone(),
-            1..=MAX_NAMES => format!("{} (also at {})", finding.text, also_at.join(", ")),
-            more => format!("{} (also at {more} others)", finding.text),
-        };
-        let locations = [&[at.as_str()], &also_at[..]].concat();
-        let owned = || locations.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
+    /// Merges findings about one cause. `group` is not empty, and its first finding represents the cause.
+    fn new(group: &[&Located], now: SystemTime) -> Self {
+        let Located { node, finding } = group[0];
+        let nodes: Vec<_> = group.iter().map(|located| located.node.as_str()).collect();
         let (summary, culprits) = match &finding.culprits {
             Some(culprits) => (finding.text.clone(), culprits.clone()),
-            None => (format!("{}: {}", list_names(&locations), finding.text), owned()),
+            None => (format!("{}: {}", list_names(&nodes), finding.text), to_strings(&nodes)),
         };
-        let mut reporters = if finding.reporters.is_empty() { owned() } else { finding.reporters.clone() };
+
+        let mut reporters =
+            if finding.reporters.is_empty() { to_strings(&nodes) } else { finding.reporters.clone() };
         let reporter_count = reporters.len();
         reporters.truncate(MAX_REPORTERS);
-        let seconds = others.iter().map(|(_, other)| other.seconds).fold(finding.seconds, Option::max);
-        // An age from a peer is not trusted to be a time that can be formatted.
-        let start = seconds.and_then(|seconds| now.checked_sub(Duration::from_secs(seconds)));
-        let since = start.filter(|start| *start >= SystemTime::UNIX_EPOCH);
+
+        let seconds = group.iter().filter_map(|located| located.finding.seconds).max();
         Self {
             about: finding.about.clone(),
             severity: finding.about.severity(),
@@ -63,124 +57,217 @@ impl Cause {
             culprits,
             reporters,
             reporter_count,
-            since: since.map(|since| humantime::format_rfc3339_seconds(since).to_string()),
+            since: seconds.and_then(|age| format_start_time(age, now)),
             seconds,
             advice: finding.advice.clone().unwrap_or_else(|| finding.about.advice().to_owned()),
-            at: at.clone(),
-            text,
+            at: node.clone(),
+            text: mention_other_nodes(&finding.text, &nodes[1..]),
         }
     }
 }
 
-/// Merges the findings that have the same [cause](Finding::cause), and sorts the result with the most severe
-/// cause first.
-pub(super) fn merge(found: &[Located], now: SystemTime) -> Vec<Cause> {
-    let mut groups: Vec<(&Located, Vec<&Located>)> = Vec::new();
-    let (mut indexes, mut seen) = (BTreeMap::new(), BTreeSet::new());
-    for located @ (at, finding) in found {
-        // A merged finding shows only one text, which could hide the earliest expiry.
-        let expiry = (finding.about == Kind::Certificate).then_some(&finding.text);
-        let index = *indexes.entry((finding.cause(), expiry)).or_insert(groups.len());
-        if seen.insert((index, at)) {
-            match groups.get_mut(index) {
-                Some((_, others)) => others.push(located),
-                None => groups.push((located, Vec::new())),
-            }
-        }
+/// Formats the time at which a problem began. Returns `None` if the age, which may come from a peer, is too large.
+fn format_start_time(age_in_seconds: u64, now: SystemTime) -> Option<String> {
+    let start = now.checked_sub(Duration::from_secs(age_in_seconds))?;
+    if start < SystemTime::UNIX_EPOCH {
+        return None;
     }
-    for (first, others) in &mut groups {
-        prefer_common_advice(first, others);
+    Some(humantime::format_rfc3339_seconds(start).to_string())
+}
+
+fn mention_other_nodes(text: &str, other_nodes: &[&str]) -> String {
+    match other_nodes.len() {
+        0 => text.to_owned(),
+        1..=MAX_NAMES => format!("{text} (also at {})", other_nodes.join(", ")),
+        count => format!("{text} (also at {count} others)"),
     }
-    let mut causes: Vec<_> = groups.iter().map(|(first, others)| Cause::new(first, others, now)).collect();
+}
+
+/// Merges the findings that have the same [cause](super::Finding::cause), and sorts the result with the most
+/// severe cause first.
+pub(super) fn merge(findings: &[Located], now: SystemTime) -> Vec<Cause> {
+    let mut causes = Vec::new();
+    for mut group in group_by_cause(findings) {
+        move_most_common_advice_first(&mut group);
+        causes.push(Cause::new(&group, now));
+    }
     causes.sort_by_key(|cause| cause.about.rank());
     causes
 }
 
-/// Lets a finding with the most common advice represent its group. For example, a member that has admitted
-/// the second node with a name advises stopping the first.
-fn prefer_common_advice<'a>(first: &mut &'a Located, others: &mut [&'a Located]) {
-    let mut counts = BTreeMap::<_, usize>::new();
-    for (_, finding) in others.iter().chain([&*first]) {
-        *counts.entry(&finding.advice).or_default() += 1;
+/// Groups the findings by cause, in the order of their first appearance. A group has only the first finding of
+/// each node.
+fn group_by_cause(findings: &[Located]) -> Vec<Vec<&Located>> {
+    let mut groups: Vec<Vec<&Located>> = Vec::new();
+    let mut group_indexes = BTreeMap::new();
+    let mut seen = BTreeSet::new();
+    for located in findings {
+        let finding = &located.finding;
+        // A merged finding shows only one text, which could hide the earliest expiry of several certificates.
+        let expiry = (finding.about == Kind::Certificate).then_some(&finding.text);
+        let key = (finding.cause(), expiry);
+        let index = *group_indexes.entry(key).or_insert(groups.len());
+        if index == groups.len() {
+            groups.push(Vec::new());
+        }
+
+        let is_first_of_node = seen.insert((index, &located.node));
+        if is_first_of_node {
+            groups[index].push(located);
+        }
     }
-    for other in others {
-        if counts.get(&other.1.advice) > counts.get(&first.1.advice) {
-            std::mem::swap(first, other);
+    groups
+}
+
+/// Lets a finding with the most common advice represent its group, because the members can disagree. For
+/// example, if two nodes have the same name, a member that has admitted the second node advises stopping the first.
+fn move_most_common_advice_first(group: &mut [&Located]) {
+    let mut advice_counts = BTreeMap::<_, usize>::new();
+    for &located in group.iter() {
+        *advice_counts.entry(&located.finding.advice).or_default() += 1;
+    }
+
+    for index in 1..group.len() {
+        let count = advice_counts[&group[index].finding.advice];
+        let highest_count = advice_counts[&group[0].finding.advice];
+        if count > highest_count {
+            group.swap(0, index);
         }
     }
 }
 
-/// Returns the members that a finding blames.
-fn culprits((at, finding): &Located) -> &[String] {
-    finding.culprits.as_deref().unwrap_or(std::slice::from_ref(at))
+/// Returns whether there is a finding of one of these kinds.
+pub(super) fn has_any(findings: &[Located], kinds: &[Kind]) -> bool {
+    findings.iter().any(|located| kinds.contains(&located.finding.about))
 }
 
 /// Returns the members that are blamed by a finding of one of these kinds.
-pub(super) fn blamed(found: &[Located], kinds: &[Kind]) -> BTreeSet<String> {
-    let matching = found.iter().filter(|(_, finding)| kinds.contains(&finding.about));
-    matching.flat_map(culprits).cloned().collect()
+pub(super) fn blamed(findings: &[Located], kinds: &[Kind]) -> BTreeSet<String> {
+    let matching = findings.iter().filter(|located| kinds.contains(&located.finding.about));
+    matching.flat_map(Located::culprits).cloned().collect()
 }
 
-/// Returns the members whose fault explains other findings.
-pub(super) fn disturbed_members(found: &[Located]) -> BTreeSet<String> {
-    let faults = found.iter().filter(|(_, finding)| finding.about.has_side_effects());
-    faults.flat_map(|located| culprits(located).iter().chain(&located.1.involves)).cloned().collect()
+/// Returns the members that are blamed for, or involved in, a fault that has side effects.
+pub(super) fn disturbed_members(findings: &[Located]) -> BTreeSet<String> {
+    let mut members = BTreeSet::new();
+    for located in findings {
+        if located.finding.about.has_side_effects() {
+            members.extend(located.culprits().iter().cloned());
+            members.extend(located.finding.involves.iter().cloned());
+        }
+    }
+    members
 }
 
 /// Drops each finding that is only a side effect of a cause that another finding reports.
-pub(super) fn drop_side_effects(found: &mut Vec<Located>) {
-    let disturbed = disturbed_members(found);
-    let (paused, refused) = (blamed(found, &[Kind::Paused]), blamed(found, &[Kind::Refused]));
-    let flapping = blamed(found, &[Kind::Probation, Kind::Flapping]);
-    let partitioned = blamed(found, &[Kind::Cut]);
-    let refusals = found.iter().filter(|(_, found)| found.about == Kind::Refused);
-    let named_hosts: BTreeSet<_> = refusals.clone().flat_map(|(_, found)| found.involves.clone()).collect();
-    let refusals: BTreeSet<_> = refusals
-        .flat_map(|located| culprits(located).iter().map(|member| (located.0.clone(), member.clone())))
-        .collect();
-    let refuses = |node: &String, member: &String| refusals.contains(&(node.clone(), member.clone()));
-    let is_lossy =
-        found.iter().any(|(_, found)| matches!(found.about, Kind::Reach | Kind::Loss | Kind::UdpFallback));
-    found.retain(|located @ (at, finding)| {
-        let is_refused_only_there = |member| {
-            refuses(at, member) && !finding.reporters.iter().any(|reporter| refuses(reporter, member))
-        };
-        let blames_only = |members: &BTreeSet<_>| {
-            !culprits(located).is_empty() && culprits(located).iter().all(|name| members.contains(name))
-        };
+pub(super) fn drop_side_effects(findings: &mut Vec<Located>) {
+    let faults = Faults::new(findings);
+    findings.retain(|located| !faults.is_side_effect(located));
+}
+
+/// The reported faults that can explain other findings. Unless noted otherwise, the sets contain member names.
+struct Faults {
+    /// See [`disturbed_members`].
+    disturbed: BTreeSet<String>,
+    paused: BTreeSet<String>,
+    flapping: BTreeSet<String>,
+    partitioned: BTreeSet<String>,
+    /// The members that any node refuses.
+    refused: BTreeSet<String>,
+    /// The members that each node refuses.
+    refused_by_node: BTreeMap<String, BTreeSet<String>>,
+    /// The IP addresses of the refused members whose names are known.
+    named_refused_hosts: BTreeSet<String>,
+    /// Whether any packet loss or blocked path is reported.
+    has_path_fault: bool,
+}
+
+impl Faults {
+    fn new(findings: &[Located]) -> Self {
+        let mut refused_by_node = BTreeMap::<_, BTreeSet<_>>::new();
+        let mut named_refused_hosts = BTreeSet::new();
+        for refusal in findings.iter().filter(|located| located.finding.about == Kind::Refused) {
+            let refused = refused_by_node.entry(refusal.node.clone()).or_default();
+            refused.extend(refusal.culprits().iter().cloned());
+            named_refused_hosts.extend(refusal.finding.involves.iter().cloned());
+        }
+
+        Self {
+            disturbed: disturbed_members(findings),
+            paused: blamed(findings, &[Kind::Paused]),
+            flapping: blamed(findings, &[Kind::Probation, Kind::Flapping]),
+            partitioned: blamed(findings, &[Kind::Cut]),
+            refused: blamed(findings, &[Kind::Refused]),
+            refused_by_node,
+            named_refused_hosts,
+            has_path_fault: has_any(findings, &[Kind::Reach, Kind::Loss, Kind::UdpFallback]),
+        }
+    }
+
+    fn is_side_effect(&self, located: &Located) -> bool {
+        let finding = &located.finding;
+        let culprits = located.culprits();
         match &finding.about {
             // A UDP finding names no peer, so any finding about packet loss or blocked paths explains it.
-            Kind::Udp => !is_lossy,
+            Kind::Udp => self.has_path_fault,
             // The tests of a network path fail whenever a flapping member is down. A finding about a
             // single path blames both ends.
-            Kind::Reach | Kind::Loss if culprits(located).iter().any(|name| flapping.contains(name)) => false,
-            Kind::Unreachable if blames_only(&flapping) => false,
-            Kind::Loss => !blames_only(&paused),
+            Kind::Reach => is_any_in(culprits, &self.flapping),
+            Kind::Loss => is_any_in(culprits, &self.flapping) || are_all_in(culprits, &self.paused),
             // A node that joined after the refused member was lost knows only that member's address.
-            Kind::Refused => !finding.involves.is_empty() || !blames_only(&named_hosts),
-            // A member whose traffic is refused is running, but looks dead. So may a partitioned member.
-            Kind::Dead | Kind::Unreachable => !blames_only(&refused) && !blames_only(&partitioned),
+            Kind::Refused => finding.involves.is_empty() && are_all_in(culprits, &self.named_refused_hosts),
+            Kind::Dead => self.only_look_dead(culprits),
+            Kind::Unreachable => are_all_in(culprits, &self.flapping) || self.only_look_dead(culprits),
             // A refusal blames the refused member. The view shows that the other nodes accept that member.
-            Kind::Views if finding.involves.iter().any(is_refused_only_there) => true,
-            about if about.can_be_side_effect() => {
-                !blames_only(&disturbed) && !finding.involves.iter().any(|name| disturbed.contains(name))
+            Kind::Views if self.is_alone_in_refusing(located) => false,
+            kind if kind.can_be_side_effect() => {
+                are_all_in(culprits, &self.disturbed) || is_any_in(&finding.involves, &self.disturbed)
             }
-            _ => true,
+            _ => false,
         }
-    });
+    }
+
+    /// A member whose traffic is refused is running, but looks dead. So may a partitioned member.
+    fn only_look_dead(&self, members: &[String]) -> bool {
+        are_all_in(members, &self.refused) || are_all_in(members, &self.partitioned)
+    }
+
+    /// Returns whether the node of a finding refuses an involved member that none of the reporters refuses.
+    fn is_alone_in_refusing(&self, Located { node, finding }: &Located) -> bool {
+        finding.involves.iter().any(|member| {
+            let is_refused_by_reporter =
+                finding.reporters.iter().any(|reporter| self.refuses(reporter, member));
+            self.refuses(node, member) && !is_refused_by_reporter
+        })
+    }
+
+    fn refuses(&self, node: &str, member: &str) -> bool {
+        self.refused_by_node.get(node).is_some_and(|refused| refused.contains(member))
+    }
+}
+
+fn is_any_in(names: &[String], set: &BTreeSet<String>) -> bool {
+    names.iter().any(|name| set.contains(name))
+}
+
+/// Returns whether `set` contains all of the names. Returns `false` if there are no names.
+pub(super) fn are_all_in(names: &[String], set: &BTreeSet<String>) -> bool {
+    !names.is_empty() && names.iter().all(|name| set.contains(name))
 }
 
 #[cfg(test)]
 pub(super) mod tests {
     use serde_json::json;
 
-    use super::super::finding::finding;
+    use super::super::finding::{Finding, finding};
     use super::super::released::upgrade;
     use super::*;
 
-    pub(in crate::doctor) fn merged(found: &[(&str, &Finding)]) -> Vec<Cause> {
-        let found: Vec<_> = found.iter().map(|&(at, finding)| (at.to_owned(), finding.clone())).collect();
-        merge(&found, SystemTime::UNIX_EPOCH + Duration::from_secs(100))
+    /// Merges findings, each of which is paired with its node, at 100 seconds after the Unix epoch.
+    pub(in crate::doctor) fn merged(findings: &[(&str, &Finding)]) -> Vec<Cause> {
+        let findings: Vec<_> =
+            findings.iter().map(|&(node, finding)| finding.clone().located_at(node)).collect();
+        merge(&findings, SystemTime::UNIX_EPOCH + Duration::from_secs(100))
     }
 
     #[test]
@@ -189,7 +276,9 @@ pub(super) mod tests {
             let text = format!("{who} is refused");
             finding(Kind::Refused, text).blaming(&[who]).with_age(Duration::from_secs(seconds))
         };
-        let (n5, earlier, n6) = (refused("n5", 7), refused("n5", 40), refused("n6", 7));
+        let n5 = refused("n5", 7);
+        let earlier = refused("n5", 40);
+        let n6 = refused("n6", 7);
         let found = merged(&[("n1", &n5), ("n2", &earlier), ("n2", &n6), ("n2", &n5), ("n3", &n5)]);
         assert_eq!(
             json!(found[0]),
@@ -230,7 +319,8 @@ pub(super) mod tests {
     #[test]
     fn advice_of_the_majority_is_given() {
         let advise = |advice| finding(Kind::DuplicateName, "").blaming(&["n4"]).with_advice(advice);
-        let (odd, usual) = (advise("Stop the first node."), advise("Stop the second node."));
+        let odd = advise("Stop the first node.");
+        let usual = advise("Stop the second node.");
         assert_eq!(
             merged(&[("n1", &odd), ("n2", &usual), ("n3", &usual)])[0].advice,
             "Stop the second node."
@@ -246,10 +336,11 @@ pub(super) mod tests {
     }
 
     /// Returns the kind and the location of each finding that is not a side effect, most severe first.
-    fn remaining(found: impl IntoIterator<Item = (&'static str, Finding)>) -> Vec<String> {
-        let mut found: Vec<_> = found.into_iter().map(|(at, finding)| (at.to_owned(), finding)).collect();
-        drop_side_effects(&mut found);
-        let causes = merge(&found, SystemTime::UNIX_EPOCH);
+    fn remaining(findings: impl IntoIterator<Item = (&'static str, Finding)>) -> Vec<String> {
+        let mut findings: Vec<_> =
+            findings.into_iter().map(|(node, finding)| finding.located_at(node)).collect();
+        drop_side_effects(&mut findings);
+        let causes = merge(&findings, SystemTime::UNIX_EPOCH);
         causes.iter().map(|cause| format!("{} {}", json!(cause.about).as_str().unwrap(), cause.at)).collect()
     }
 

@@ -5,108 +5,154 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::causes::Located;
-use super::finding::{Finding, Kind, finding, list_names, subject};
+use super::ReportsByName;
+use super::finding::{Finding, Kind, Located, finding, list_names, names_with_verb};
 use super::onsets::SettingAges;
 use crate::reports::Report;
 
 /// Clocks that differ by more than this many milliseconds are reported.
 const MAX_CLOCK_SKEW: u64 = 5000;
 
-/// Members with an equal setting, and their reports. A group is never empty.
-type Group<'a> = Vec<(&'a str, &'a Report)>;
+/// The members that have the same value of a setting, sorted by name. A group is never empty.
+struct Group<'a> {
+    names: Vec<&'a str>,
+    /// The members' reports, in the order of `names`.
+    reports: Vec<&'a Report>,
+}
+
+impl<'a> Group<'a> {
+    fn new(mut members: Vec<(&'a str, &'a Report)>) -> Self {
+        members.sort_by_key(|(name, _)| *name);
+        let (names, reports) = members.into_iter().unzip();
+        Self { names, reports }
+    }
+
+    /// Returns the seconds since the group formed. A restart resets a member's ages, so the highest age is the
+    /// best estimate.
+    fn age(&self, setting_age: fn(SettingAges) -> u64) -> Option<u64> {
+        self.reports.iter().filter_map(|report| report.ages).map(setting_age).max()
+    }
+}
 
 /// Returns the findings about members whose keys, label or clock differ from those of most members.
-pub(super) fn findings(reports: &BTreeMap<&str, &Report>) -> Vec<Located> {
-    let keys = grouped(reports, |report| {
-        let mut all = report.keys.clone();
-        all.sort_unstable();
-        (report.keys.first().cloned(), all)
+pub(super) fn findings(reports: &ReportsByName<'_>) -> Vec<Located> {
+    let key_groups = group_by(reports, |report| {
+        let primary_key = report.keys.first().cloned();
+        let mut accepted_keys = report.keys.clone();
+        accepted_keys.sort_unstable();
+        (primary_key, accepted_keys)
     });
-    let labels = grouped(reports, |report| report.label.clone());
-    let mut found = differences(keys, |ages| ages.keys, different_keys);
-    found.extend(differences(labels, |ages| ages.label, different_label));
-    found.extend(differences(similar_clocks(reports), |ages| ages.clock, different_clock));
-    found
+    let label_groups = group_by(reports, |report| report.label.clone());
+    let clock_groups = group_by_clock(reports);
+
+    let mut findings = blame_minorities(key_groups, |ages| ages.keys, describe_keys);
+    findings.extend(blame_minorities(label_groups, |ages| ages.label, describe_labels));
+    findings.extend(blame_minorities(clock_groups, |ages| ages.clock, describe_clocks));
+    findings
 }
 
-fn grouped<'a, K: Ord>(
-    reports: &BTreeMap<&'a str, &'a Report>,
-    key: impl Fn(&Report) -> K,
+fn group_by<'a, Setting: Ord>(
+    reports: &ReportsByName<'a>,
+    setting: impl Fn(&Report) -> Setting,
 ) -> Vec<Group<'a>> {
-    let mut groups: BTreeMap<K, Group<'_>> = BTreeMap::new();
-    for (name, report) in reports {
-        groups.entry(key(report)).or_default().push((name, report));
+    let mut members_by_setting = BTreeMap::<Setting, Vec<_>>::new();
+    for (&name, &report) in reports {
+        members_by_setting.entry(setting(report)).or_default().push((name, report));
     }
-    groups.into_values().collect()
+    members_by_setting.into_values().map(Group::new).collect()
 }
 
-/// Groups the members whose clocks have no large gap between them.
-fn similar_clocks<'a>(reports: &BTreeMap<&'a str, &'a Report>) -> Vec<Group<'a>> {
-    let mut all: Group<'_> = reports.iter().map(|(name, report)| (*name, *report)).collect();
-    all.retain(|(_, report)| report.time != 0);
-    all.sort_by_key(|(_, report)| report.time);
-    let groups = all.chunk_by(|(_, earlier), (_, later)| later.time - earlier.time <= MAX_CLOCK_SKEW);
-    let mut groups: Vec<_> = groups.map(<[_]>::to_vec).collect();
-    groups.iter_mut().for_each(|group| group.sort_by_key(|(name, _)| *name));
-    groups
+/// Groups the members whose clocks have no large gap between them. Omits the members that report no time.
+fn group_by_clock<'a>(reports: &ReportsByName<'a>) -> Vec<Group<'a>> {
+    let mut members: Vec<_> = reports.iter().map(|(&name, &report)| (name, report)).collect();
+    members.retain(|(_, report)| report.time != 0);
+    members.sort_by_key(|(_, report)| report.time);
+
+    members
+        .chunk_by(|(_, earlier), (_, later)| later.time - earlier.time <= MAX_CLOCK_SKEW)
+        .map(|similar| Group::new(similar.to_vec()))
+        .collect()
 }
 
-/// Describes each group that differs from the largest group.
-fn differences(
+/// Returns a finding for each group except the largest. `describe` compares such a group with the largest group.
+fn blame_minorities(
     mut groups: Vec<Group<'_>>,
-    age: fn(SettingAges) -> u64,
+    setting_age: fn(SettingAges) -> u64,
     describe: fn(&Group<'_>, &Group<'_>) -> Finding,
 ) -> Vec<Located> {
-    // A restart resets a member's ages, so the oldest member of a group knows best when the group formed.
-    let formed = |group: &Group<'_>| group.iter().filter_map(|(_, report)| report.ages.map(age)).max();
-    groups.sort_by_key(|group| (Reverse(group.len()), group[0].0));
-    let Some((majority, odd)) = groups.split_first() else { return Vec::new() };
-    let found = odd.iter().map(|group| {
+    groups.sort_by_key(|group| (Reverse(group.names.len()), group.names[0]));
+    let Some((majority, minorities)) = groups.split_first() else { return Vec::new() };
+
+    let mut findings = Vec::new();
+    for minority in minorities {
+        let both_sides = [minority.names.as_slice(), majority.names.as_slice()].concat();
         // Without a majority, either side may be at fault.
-        let tied = if group.len() == majority.len() { names(majority) } else { Vec::new() };
-        let mut finding = describe(group, majority).blaming(&[names(group), tied].concat());
-        if let Some(seconds) = [formed(group), formed(majority)].into_iter().flatten().min() {
+        let is_tie = minority.names.len() == majority.names.len();
+        let culprits = if is_tie { &both_sides } else { &minority.names };
+        let mut finding = describe(minority, majority).blaming(culprits).reported_by(&both_sides);
+
+        // The difference began when the younger of the two groups formed.
+        let group_ages = [minority.age(setting_age), majority.age(setting_age)];
+        if let Some(seconds) = group_ages.into_iter().flatten().min() {
             finding = finding.with_age(Duration::from_secs(seconds));
         }
-        (group[0].0.to_owned(), finding.reported_by(&[names(group), names(majority)].concat()))
-    });
-    found.collect()
+        findings.push(finding.located_at(minority.names[0]));
+    }
+    findings
 }
 
-fn names<'a>(group: &Group<'a>) -> Vec<&'a str> {
-    group.iter().map(|(name, _)| *name).collect()
-}
+fn describe_keys(minority: &Group<'_>, majority: &Group<'_>) -> Finding {
+    let minority_keys = &minority.reports[0].keys;
+    let majority_keys = &majority.reports[0].keys;
+    let has_same_primary_key = minority_keys.first() == majority_keys.first();
 
-fn different_keys(odd: &Group<'_>, majority: &Group<'_>) -> Finding {
-    let (theirs, usual) = (&odd[0].1.keys, &majority[0].1.keys);
-    let (odd, majority) = (names(odd), names(majority));
-    let text = if theirs.first() == usual.first() {
-        let (odd, majority) = (subject(&odd, "accepts", "accept"), subject(&majority, "accepts", "accept"));
-        format!("{odd} keys {}, but {majority} {}", theirs.join(", "), usual.join(", "))
+    let text = if has_same_primary_key {
+        format!(
+            "{} keys {}, but {} {}",
+            names_with_verb(&minority.names, "accepts", "accept"),
+            minority_keys.join(", "),
+            names_with_verb(&majority.names, "accepts", "accept"),
+            majority_keys.join(", ")
+        )
     } else {
-        let primary = |keys: &[String]| keys.first().map_or("no key".to_owned(), |id| format!("key {id}"));
-        let (odd, majority) = (subject(&odd, "encrypts", "encrypt"), subject(&majority, "uses", "use"));
-        format!("{odd} with {}, but {majority} {}", primary(theirs), primary(usual))
+        format!(
+            "{} with {}, but {} {}",
+            names_with_verb(&minority.names, "encrypts", "encrypt"),
+            format_primary_key(minority_keys),
+            names_with_verb(&majority.names, "uses", "use"),
+            format_primary_key(majority_keys)
+        )
     };
     finding(Kind::Keys, text)
 }
 
-fn different_label(odd: &Group<'_>, majority: &Group<'_>) -> Finding {
-    let uses =
-        |group: &Group<'_>| format!("{} label {:?}", subject(&names(group), "uses", "use"), group[0].1.label);
-    finding(Kind::Label, format!("{}, but {}", uses(odd), uses(majority)))
+fn format_primary_key(keys: &[String]) -> String {
+    match keys.first() {
+        Some(id) => format!("key {id}"),
+        None => "no key".to_owned(),
+    }
 }
 
-fn different_clock(odd: &Group<'_>, majority: &Group<'_>) -> Finding {
-    let (theirs, usual) = (odd[0].1.time, majority[0].1.time);
+fn describe_labels(minority: &Group<'_>, majority: &Group<'_>) -> Finding {
     let text = format!(
-        "{} {} s {} {}",
-        subject(&names(odd), "has a clock that is", "have clocks that are"),
-        theirs.abs_diff(usual).saturating_add(500) / 1000,
-        if theirs < usual { "behind" } else { "ahead of" },
-        list_names(&names(majority))
+        "{} label {:?}, but {} label {:?}",
+        names_with_verb(&minority.names, "uses", "use"),
+        minority.reports[0].label,
+        names_with_verb(&majority.names, "uses", "use"),
+        majority.reports[0].label
     );
+    finding(Kind::Label, text)
+}
+
+fn describe_clocks(minority: &Group<'_>, majority: &Group<'_>) -> Finding {
+    let minority_time = minority.reports[0].time;
+    let majority_time = majority.reports[0].time;
+    let skew_millis = minority_time.abs_diff(majority_time);
+    let rounded_seconds = skew_millis.saturating_add(500) / 1000;
+
+    let subject = names_with_verb(&minority.names, "has a clock that is", "have clocks that are");
+    let direction = if minority_time < majority_time { "behind" } else { "ahead of" };
+    let text = format!("{subject} {rounded_seconds} s {direction} {}", list_names(&majority.names));
     finding(Kind::Clock, text)
 }
 
@@ -121,12 +167,13 @@ mod tests {
 
     fn compare(reports: &[&Report]) -> Vec<Finding> {
         let reports = ["n1", "n2", "n3", "n4"].into_iter().zip(reports.iter().copied()).collect();
-        findings(&reports).into_iter().map(|(_, finding)| finding).collect()
+        findings(&reports).into_iter().map(|located| located.finding).collect()
     }
 
     #[test]
     fn minority_is_blamed_once_for_each_setting() {
-        let (usual, odd) = (report(&["a"], "", 1000), report(&["b", "a"], "x", 1070));
+        let usual = report(&["a"], "", 1000);
+        let odd = report(&["b", "a"], "x", 1070);
         let found = compare(&[&odd, &usual, &usual]);
         assert!(found.iter().all(|finding| finding.culprits == Some(vec!["n1".to_owned()])), "{found:?}");
         assert_eq!(
@@ -145,7 +192,9 @@ mod tests {
             let ages = Some(SettingAges { keys: age, label: 900, clock: 900 });
             Report { ages, ..report(keys, "", 1) }
         };
-        let (ahead, restarted, behind) = (aged(&["a", "b"], 40), aged(&["a", "b"], 2), aged(&["a"], 900));
+        let ahead = aged(&["a", "b"], 40);
+        let restarted = aged(&["a", "b"], 2);
+        let behind = aged(&["a"], 900);
         let [finding] = &compare(&[&ahead, &behind, &restarted])[..] else { panic!("not one finding") };
         assert_eq!(
             (&*finding.text, finding.seconds),

@@ -16,6 +16,7 @@ pub(super) const MAX_NAMES: usize = 5;
 /// Versions up to 0.1.2 know only `about` and `text`, and drop the other fields when they relay a report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Finding {
+    /// The category of the problem.
     pub(crate) about: Kind,
     /// The description. If there are `culprits`, it is a sentence that starts with them.
     pub(crate) text: String,
@@ -55,6 +56,7 @@ pub(crate) struct OverdueJob {
 /// Details of a type mismatch, with which `doctor` combines the findings of all affected nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RefusedType {
+    /// The `KIND` of the message.
     pub(crate) kind: String,
     /// Names the field that differs.
     pub(crate) why: String,
@@ -62,10 +64,36 @@ pub(crate) struct RefusedType {
     pub(crate) receivers: BTreeSet<String>,
 }
 
+/// A finding, and the node at which it was found.
+#[derive(Debug)]
+pub(super) struct Located {
+    pub(super) node: String,
+    pub(super) finding: Finding,
+}
+
+impl Located {
+    /// Returns the members that the finding blames.
+    pub(super) fn culprits(&self) -> &[String] {
+        match &self.finding.culprits {
+            Some(culprits) => culprits,
+            None => std::slice::from_ref(&self.node),
+        }
+    }
+}
+
+/// Identifies the cause of a finding.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct CauseKey {
+    kind: Kind,
+    culprits: Option<Vec<String>>,
+    /// The text without its amounts. Empty if the other two fields identify the cause.
+    topic: String,
+}
+
 /// Creates a finding that blames the reporting node.
-pub(super) fn finding(about: Kind, text: impl Into<String>) -> Finding {
+pub(super) fn finding(kind: Kind, text: impl Into<String>) -> Finding {
     Finding {
-        about,
+        about: kind,
         text: text.into(),
         culprits: None,
         involves: Vec::new(),
@@ -79,15 +107,15 @@ pub(super) fn finding(about: Kind, text: impl Into<String>) -> Finding {
 
 impl Finding {
     pub(super) fn blaming(self, culprits: &[&str]) -> Self {
-        Self { culprits: Some(owned(culprits)), ..self }
+        Self { culprits: Some(to_strings(culprits)), ..self }
     }
 
     pub(super) fn involving(self, members: &[&str]) -> Self {
-        Self { involves: owned(members), ..self }
+        Self { involves: to_strings(members), ..self }
     }
 
     pub(super) fn reported_by(self, members: &[&str]) -> Self {
-        Self { reporters: owned(members), ..self }
+        Self { reporters: to_strings(members), ..self }
     }
 
     pub(super) fn with_age(self, age: Duration) -> Self {
@@ -98,68 +126,84 @@ impl Finding {
         Self { advice: Some(advice.into()), ..self }
     }
 
+    pub(super) fn located_at(self, node: &str) -> Located {
+        Located { node: node.to_owned(), finding: self }
+    }
+
     /// Returns a key that is equal for two findings if they describe the same cause.
     pub(super) fn cause(&self) -> CauseKey {
         let has_culprits = self.culprits.as_ref().is_some_and(|culprits| !culprits.is_empty());
         // The same voters can be missing from several groups.
-        let is_identified = has_culprits && self.about != Kind::RaftVoters || self.about.has_shared_cause();
-        let topic = if is_identified { String::new() } else { without_amounts(&self.text) };
-        (self.about.clone(), self.culprits.clone(), topic)
+        let is_identified_by_culprits = has_culprits && self.about != Kind::RaftVoters;
+        let topic = if is_identified_by_culprits || self.about.has_shared_cause() {
+            String::new()
+        } else {
+            without_amounts(&self.text)
+        };
+        CauseKey { kind: self.about.clone(), culprits: self.culprits.clone(), topic }
     }
 }
 
-/// The category, the culprits, and the text if those two do not identify the cause.
-pub(super) type CauseKey = (Kind, Option<Vec<String>>, String);
-
-fn owned(names: &[&str]) -> Vec<String> {
+pub(super) fn to_strings(names: &[&str]) -> Vec<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
 }
 
 /// Removes counts and durations from a text, because findings with the same cause can differ in these
 /// numbers. Names and addresses are kept.
 pub(super) fn without_amounts(text: &str) -> String {
-    let is_amount = |word: &&str| {
-        let number = word.trim_end_matches(|c: char| !c.is_ascii_digit());
-        !number.is_empty() && number.parse::<f64>().is_ok()
-    };
-    text.split_whitespace().filter(|word| !is_amount(word)).collect::<Vec<_>>().join(" ")
+    let words: Vec<_> = text.split_whitespace().filter(|word| !is_amount(word)).collect();
+    words.join(" ")
 }
 
-/// Runs `check` on each map or job in `all`, and returns the problems as findings.
+/// Returns whether a word is a number, which may be followed by a unit or by punctuation.
+fn is_amount(word: &str) -> bool {
+    let number = word.trim_end_matches(|character: char| !character.is_ascii_digit());
+    !number.is_empty() && number.parse::<f64>().is_ok()
+}
+
+/// Runs `check` on each of the named maps or jobs in `items`, and returns the problems as findings.
 ///
 /// A single cause often affects many maps or jobs, so only the first few problems get their own finding. If
 /// there are more, a final finding states how many were omitted.
-pub(super) fn for_each_name<T>(
-    about: Kind,
-    all: &BTreeMap<Name, T>,
+pub(super) fn check_each<T>(
+    kind: Kind,
+    items: &BTreeMap<Name, T>,
     check: impl Fn(&T) -> Option<String>,
 ) -> Vec<Finding> {
-    let problems = all.iter().filter_map(|(name, item)| Some(format!("{name:?} {}", check(item)?)));
-    first_few(problems.map(|text| finding(about.clone(), text)))
+    let findings = items.iter().filter_map(|(name, item)| {
+        let problem = check(item)?;
+        Some(finding(kind.clone(), format!("{name:?} {problem}")))
+    });
+    first_few(findings)
 }
 
 /// Keeps the first `MAX_NAMES` findings. Any remaining findings are replaced by a single finding that states
 /// how many were omitted.
 pub(super) fn first_few(findings: impl Iterator<Item = Finding>) -> Vec<Finding> {
-    let mut findings = findings.fuse();
-    let mut found: Vec<_> = findings.by_ref().take(MAX_NAMES).collect();
-    if let Some(next) = findings.next() {
-        let more = 1 + findings.count();
-        found.push(finding(next.about, format!("the same applies to {more} more; see `memberlist metrics`")));
+    let mut remaining = findings.fuse();
+    let mut kept: Vec<_> = remaining.by_ref().take(MAX_NAMES).collect();
+
+    if let Some(first_omitted) = remaining.next() {
+        let omitted_count = 1 + remaining.count();
+        let text = format!("the same applies to {omitted_count} more; see `memberlist metrics`");
+        kept.push(finding(first_omitted.about, text));
     }
-    found
+    kept
 }
 
 /// Formats the first few names as a list, followed by "and N more" if any are omitted.
 pub(super) fn list_names(names: &[&str]) -> String {
-    let more = names.len().saturating_sub(MAX_NAMES);
-    let first = names[..names.len() - more].join(", ");
-    if more == 0 { first } else { format!("{first} and {more} more") }
+    if names.len() <= MAX_NAMES {
+        return names.join(", ");
+    }
+    let (listed, omitted) = names.split_at(MAX_NAMES);
+    format!("{} and {} more", listed.join(", "), omitted.len())
 }
 
 /// Formats names as the subject of a sentence, followed by the matching form of a verb.
-pub(super) fn subject(names: &[&str], singular: &str, plural: &str) -> String {
-    format!("{} {}", list_names(names), if names.len() == 1 { singular } else { plural })
+pub(super) fn names_with_verb(names: &[&str], singular: &str, plural: &str) -> String {
+    let verb = if names.len() == 1 { singular } else { plural };
+    format!("{} {verb}", list_names(names))
 }
 
 #[cfg(test)]

@@ -6,33 +6,37 @@ use std::time::{Duration, SystemTime};
 use actix_memberlist::Name;
 use actix_memberlist::metrics::ScheduleMetrics;
 
-use super::causes::Located;
-use super::finding::{Finding, Kind, OverdueJob, finding, first_few, for_each_name};
+use super::finding::{Finding, Kind, Located, OverdueJob, check_each, finding, first_few};
 
 pub(super) fn findings(jobs: &BTreeMap<Name, ScheduleMetrics>, now: SystemTime) -> Vec<Finding> {
-    let mut found = for_each_name(Kind::JobCannotRun, jobs, obstacle);
-    found.extend(first_few(jobs.iter().filter_map(|(name, job)| overdue(name, job, now))));
-    found.extend(for_each_name(Kind::JobRecordAhead, jobs, record_ahead));
-    found.extend(for_each_name(Kind::JobCrashes, jobs, crashes));
-    found
+    let overdue_jobs = jobs.iter().filter_map(|(name, job)| overdue(name, job, now));
+
+    let mut findings = check_each(Kind::JobCannotRun, jobs, obstacle);
+    findings.extend(first_few(overdue_jobs));
+    findings.extend(check_each(Kind::JobRecordAhead, jobs, record_ahead));
+    findings.extend(check_each(Kind::JobCrashes, jobs, crashes));
+    findings
 }
 
 /// Returns the hints about paused jobs. A pause is intended, so it must not make `memberlist status` fail.
-pub(crate) fn hints(jobs: &BTreeMap<Name, ScheduleMetrics>) -> Vec<Finding> {
-    for_each_name(Kind::JobPaused, jobs, |job| {
-        let end = job.paused_until.map(|end| humantime::format_rfc3339_seconds(end).to_string());
-        job.is_paused.then(|| format!("is paused until {}", end.as_deref().unwrap_or("it is resumed")))
-    })
+pub(super) fn hints(jobs: &BTreeMap<Name, ScheduleMetrics>) -> Vec<Finding> {
+    check_each(Kind::JobPaused, jobs, pause)
 }
 
 /// Filters the findings about overdue jobs. Every replica reports an overdue job. If the job has failed on
 /// some replicas, this function keeps only the findings from those replicas. The operator then knows whose
 /// log to read.
-pub(super) fn prefer_failures(found: &mut Vec<Located>) {
-    let jobs = found.iter().filter_map(|(_, finding)| finding.job.as_ref());
-    let failing: BTreeSet<_> = jobs.filter(|job| job.has_failures).map(|job| job.name.clone()).collect();
-    found.retain(|(_, finding)| {
-        finding.job.as_ref().is_none_or(|job| job.has_failures || !failing.contains(&job.name))
+pub(super) fn prefer_failures(findings: &mut Vec<Located>) {
+    let failing_jobs: BTreeSet<_> = findings
+        .iter()
+        .filter_map(|located| located.finding.job.as_ref())
+        .filter(|job| job.has_failures)
+        .map(|job| job.name.clone())
+        .collect();
+
+    findings.retain(|located| match &located.finding.job {
+        Some(job) if failing_jobs.contains(&job.name) => job.has_failures,
+        _ => true,
     });
 }
 
@@ -40,22 +44,52 @@ fn overdue(name: &Name, job: &ScheduleMetrics, now: SystemTime) -> Option<Findin
     if job.overdue.is_zero() {
         return None;
     }
-    let last_success = match job.last_success.map(|time| now.duration_since(time)) {
-        Some(Ok(age)) => format!("last succeeded {} ago", in_seconds(age)),
-        Some(Err(_)) => "its last success is dated in the future".to_owned(),
-        None => "has no recorded success".to_owned(),
-    };
-    let failures = job.failures.iter().filter(|(_, count)| **count > 0);
-    let failures: Vec<_> = failures.map(|(reason, count)| format!("{count} {reason}")).collect();
-    let details = OverdueJob { name: name.to_string(), has_failures: !failures.is_empty() };
-    let (failures, advice) = if failures.is_empty() {
-        ("no run has failed on this node".to_owned(), None)
+
+    let delay = format_whole_seconds(job.overdue);
+    let last_success = describe_last_success(job, now);
+    let failures = describe_failures(job);
+    let text = format!("{name:?} is overdue by {delay} and {last_success}; {failures}");
+
+    let has_failures = job.failures.values().any(|count| *count > 0);
+    let mut finding = finding(Kind::JobOverdue, text).with_age(job.overdue);
+    finding.job = Some(OverdueJob { name: name.to_string(), has_failures });
+    if has_failures {
+        finding = finding.with_advice("Read that node's log, which has the errors of the failed runs.");
+    }
+    Some(finding)
+}
+
+fn describe_last_success(job: &ScheduleMetrics, now: SystemTime) -> String {
+    let Some(last_success) = job.last_success else { return "has no recorded success".to_owned() };
+    match now.duration_since(last_success) {
+        Ok(age) => format!("last succeeded {} ago", format_whole_seconds(age)),
+        Err(_) => "its last success is dated in the future".to_owned(),
+    }
+}
+
+fn describe_failures(job: &ScheduleMetrics) -> String {
+    let failures: Vec<_> = job
+        .failures
+        .iter()
+        .filter(|(_, count)| **count > 0)
+        .map(|(reason, count)| format!("{count} {reason}"))
+        .collect();
+    if failures.is_empty() {
+        "no run has failed on this node".to_owned()
     } else {
-        let advice = "Read that node's log, which has the errors of the failed runs.".to_owned();
-        (format!("failed runs on this node: {}", failures.join(", ")), Some(advice))
+        format!("failed runs on this node: {}", failures.join(", "))
+    }
+}
+
+fn pause(job: &ScheduleMetrics) -> Option<String> {
+    if !job.is_paused {
+        return None;
+    }
+    let end = match job.paused_until {
+        Some(end) => humantime::format_rfc3339_seconds(end).to_string(),
+        None => "it is resumed".to_owned(),
     };
-    let text = format!("{name:?} is overdue by {} and {last_success}; {failures}", in_seconds(job.overdue));
-    Some(Finding { job: Some(details), advice, ..finding(Kind::JobOverdue, text).with_age(job.overdue) })
+    Some(format!("is paused until {end}"))
 }
 
 fn obstacle(job: &ScheduleMetrics) -> Option<String> {
@@ -71,8 +105,10 @@ fn crashes(job: &ScheduleMetrics) -> Option<String> {
     job.is_crashing.then(|| "has lost its last runs because their replicas crashed".to_owned())
 }
 
-fn in_seconds(duration: Duration) -> humantime::FormattedDuration {
-    humantime::format_duration(Duration::from_secs(duration.as_secs().max(1)))
+/// Formats a duration without the fraction of a second, and as at least one second.
+fn format_whole_seconds(duration: Duration) -> humantime::FormattedDuration {
+    let seconds = duration.as_secs().max(1);
+    humantime::format_duration(Duration::from_secs(seconds))
 }
 
 #[cfg(test)]
@@ -92,15 +128,20 @@ mod tests {
         findings(&[(name.into(), job)].into(), time(10_000))
     }
 
+    /// Returns the finding about a job that is overdue by `seconds`, and whose runs have failed `errors` times.
     fn late(name: &str, seconds: u64, errors: u64) -> Finding {
-        let overdue = Duration::from_secs(seconds);
-        found(name, |job| (job.overdue, job.failures) = (overdue, [("error", errors)].into())).remove(0)
+        let mut findings = found(name, |job| {
+            job.overdue = Duration::from_secs(seconds);
+            job.failures = [("error", errors)].into();
+        });
+        findings.remove(0)
     }
 
     #[test]
     fn overdue_job_is_reported_with_its_last_success_and_failures() {
         let found = found("billing", |job| {
-            (job.overdue, job.last_success) = (Duration::from_millis(90_500), Some(time(2_800)));
+            job.overdue = Duration::from_millis(90_500);
+            job.last_success = Some(time(2_800));
             job.failures = [("error", 3), ("lost", 0), ("panic", 1)].into();
         });
         let expected = "\"billing\" is overdue by 1m 30s and last succeeded 2h ago; failed runs on this node: \
@@ -120,7 +161,8 @@ mod tests {
     #[test]
     fn record_in_the_future_points_to_the_clocks() {
         let found = found("billing", |job| {
-            (job.is_record_ahead, job.last_success) = (true, Some(time(20_000)));
+            job.is_record_ahead = true;
+            job.last_success = Some(time(20_000));
             job.overdue = Duration::from_millis(1);
         });
         let [overdue, ahead] = &found[..] else { panic!("{found:?}") };
@@ -142,7 +184,7 @@ mod tests {
             ("n2", late("billing", 61, 2)),
             ("n2", late("sweep", 61, 0)),
         ];
-        let mut found = all.map(|(node, finding)| (node.to_owned(), finding)).into();
+        let mut found = all.map(|(node, finding)| finding.located_at(node)).into();
         prefer_failures(&mut found);
         let found = merge(&found, time(10_000));
         let [sweep, billing] = &found[..] else { panic!("{found:?}") };

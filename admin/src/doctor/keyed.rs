@@ -1,33 +1,38 @@
-//! Findings about a node's keyed actors.
+//! Findings about a node's keyed actors (virtual actors). A kept state is the state of such an actor, which
+//! `keep_state` backs up on another replica.
 
 use std::collections::BTreeMap;
 
 use actix_memberlist::Name;
 use actix_memberlist::metrics::KeyedMetrics;
 
-use super::finding::{Finding, Kind, finding, for_each_name};
+use super::finding::{Finding, Kind, check_each, finding};
 use super::recent::Counters;
 
-pub(super) fn unprotected(keyed: &BTreeMap<Name, KeyedMetrics>) -> Vec<Finding> {
-    for_each_name(Kind::UnprotectedStates, keyed, |keyed| {
-        let states = Some(keyed.unprotected_states).filter(|states| *states > 0)?;
-        Some(format!("has {states} {} without a backup", if states == 1 { "state" } else { "states" }))
+/// Returns the findings about kept states that have no backup.
+pub(super) fn unprotected(metrics_by_name: &BTreeMap<Name, KeyedMetrics>) -> Vec<Finding> {
+    check_each(Kind::UnprotectedStates, metrics_by_name, |metrics| {
+        let count = metrics.unprotected_states;
+        if count == 0 {
+            return None;
+        }
+        let noun = if count == 1 { "state" } else { "states" };
+        Some(format!("has {count} {noun} without a backup"))
     })
 }
 
 /// Returns the findings about states that another release has written.
 pub(super) fn recent_findings(increase: &Counters) -> Vec<Finding> {
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     if increase.unreadable_states > 0 {
-        found.push(finding(Kind::UnreadableStates, "kept states could not be read in the last minute"));
+        let text = "kept states could not be read in the last minute";
+        findings.push(finding(Kind::UnreadableStates, text));
     }
     if increase.erased_fields > 0 {
-        found.push(finding(
-            Kind::ErasedFields,
-            "unknown fields of kept states were erased in the last minute",
-        ));
+        let text = "unknown fields of kept states were erased in the last minute";
+        findings.push(finding(Kind::ErasedFields, text));
     }
-    found
+    findings
 }
 
 #[cfg(test)]

@@ -65,6 +65,7 @@ pub(crate) enum Kind {
     DuplicateName,
     /// The reporting node's TLS certificate has expired, expires soon, or is not valid yet.
     Certificate,
+    /// A run of a scheduled job is overdue.
     JobOverdue,
     /// The stored record of a scheduled job has a timestamp in the future.
     JobRecordAhead,
@@ -84,8 +85,11 @@ pub(crate) enum Kind {
     MessageTypes,
     /// A shared map cannot be saved.
     MapFile,
+    /// A shared map has used most of its size budget.
     MapFull,
+    /// The replicas of a shared map have differed for over a minute.
     MapDiffers,
+    /// A shared map is not synced, and may lack entries.
     MapUnsynced,
     /// Some of the nodes that replicate a shared map have no TTL configured for it.
     MapTtl,
@@ -328,7 +332,8 @@ mod tests {
             (Kind::Clock, "clock"),
             (Kind::Log, "log"),
         ] {
-            let (typed, serialized) = (finding(kind, "x"), json!({ "about": name, "text": "x" }));
+            let typed = finding(kind, "x");
+            let serialized = json!({ "about": name, "text": "x" });
             assert_eq!(json!(typed), serialized);
             assert_eq!(serde_json::from_str::<Finding>(&serialized.to_string()).unwrap(), typed);
         }

@@ -1,5 +1,6 @@
 //! The checks that a node runs on itself, and the resulting findings.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,62 +34,75 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Records a periodic tick, which shows that the process is not paused. Returns `true` if it is time to call
 /// [`check`] again.
 pub(crate) fn tick(admin: &AdminState) -> bool {
-    if isolation(admin).is_some() {
-        admin.recent().note_isolation(now());
+    if isolated_for(admin).is_some() {
+        admin.recent().record_isolation(now());
     }
     admin.recent().tick(now())
 }
 
 /// Returns how long the node has been isolated, or `None` if peers respond to it.
-fn isolation(admin: &AdminState) -> Option<Duration> {
+fn isolated_for(admin: &AdminState) -> Option<Duration> {
     let view = admin.node.view();
-    let has_lost = view.count(MemberState::Dead) > 1 && view.alive_count() == 1;
-    let silence = admin.recent().silence(now());
-    silence.filter(|silence| *silence > ISOLATION_THRESHOLD && (has_lost || !admin.node.is_in_touch()))
+    let silence = admin.recent().time_since_last_answer(now())?;
+    if silence <= ISOLATION_THRESHOLD {
+        return None;
+    }
+
+    let has_lost_all_peers = view.count(MemberState::Dead) > 1 && view.alive_count() == 1;
+    let is_isolated = has_lost_all_peers || !admin.node.is_in_touch();
+    is_isolated.then_some(silence)
+}
+
+/// Records that a peer answered a ping.
+pub(crate) fn answered(admin: &AdminState) {
+    admin.recent().record_answer(now());
 }
 
 /// Records the node's counters and tests which peers it can reach. Each test connection is closed
 /// immediately, without sending data.
 pub(crate) async fn check(admin: Arc<AdminState>) {
-    // This dates the problems that begin between two queries.
+    // The call samples the counters, and records the start of the problems that begin between two queries.
     findings(&admin);
     join(test_connections(&admin), test_pings(&admin)).await;
 }
 
 async fn test_connections(admin: &AdminState) {
-    let chosen = admin.recent().paths.next(&admin.node.view());
-    let dials = join_all(chosen.iter().map(|(_, addr)| admin.node.can_connect(*addr, DIAL_TIMEOUT))).await;
-    for ((to, _), dialled) in chosen.iter().zip(dials) {
-        if let Ok(is_open) = dialled {
-            admin.recent().paths.note(to, Over::Tcp, is_open, now());
+    let peers = admin.recent().paths.choose_peers(&admin.node.view());
+    let dials = peers.iter().map(|(_, addr)| admin.node.can_connect(*addr, DIAL_TIMEOUT));
+    let outcomes = join_all(dials).await;
+
+    for ((name, _), outcome) in peers.iter().zip(outcomes) {
+        if let Ok(is_open) = outcome {
+            admin.recent().paths.record(name, Over::Tcp, is_open, now());
         }
     }
 }
 
 async fn test_pings(admin: &AdminState) {
     let Ok(probes) = admin.node.probe_stats().await else { return };
-    let (node, view) = (&admin.node, admin.node.view());
-    let chosen = admin.recent().pings.next(probes, &view);
-    let series =
-        chosen.iter().map(|(to, addr)| join_all((0..pings::series_len(&view)).map(|_| node.ping(to, *addr))));
-    for ((to, _), outcomes) in chosen.iter().zip(join_all(series).await) {
-        // A ping that the node was too busy to accept has not tested the network.
-        let sent = outcomes.iter().filter(|outcome| !matches!(outcome, Err(AskError::Send(_))));
+    let view = admin.node.view();
+    let peers = admin.recent().pings.choose_peers(probes, &view);
+    let series_len = pings::series_len(&view);
+    let series = peers.iter().map(|(name, addr)| ping_series(admin, name, *addr, series_len));
+    let all_losses = join_all(series).await;
+
+    for ((name, _), losses) in peers.iter().zip(all_losses) {
         let mut recent = admin.recent();
-        let missed = recent.pings.note(to, &sent.map(Result::is_err).collect::<Vec<_>>());
+        let missed = recent.pings.record(name, &losses);
         // In TCP-only mode, pings do not test UDP.
-        recent.paths.note(to, Over::Udp, missed < MIN_MISSED_PINGS || node.is_tcp_only(), now());
+        let is_open = missed < MIN_MISSED_PINGS || admin.node.is_tcp_only();
+        recent.paths.record(name, Over::Udp, is_open, now());
     }
 }
 
-/// Records that a peer answered a ping.
-pub(crate) fn answered(admin: &AdminState) {
-    admin.recent().answered(now());
-}
+/// Sends `count` concurrent pings to a peer. Returns whether each ping was lost.
+async fn ping_series(admin: &AdminState, name: &str, addr: SocketAddr, count: usize) -> Vec<bool> {
+    let pings = (0..count).map(|_| admin.node.ping(name, addr));
+    let outcomes = join_all(pings).await;
 
-fn count(admin: &AdminState) {
-    let counters = Counters::of(&admin.node.metrics());
-    admin.recent().note(now(), counters);
+    // A ping that the node was too busy to accept has not tested the network.
+    let sent = outcomes.iter().filter(|outcome| !matches!(outcome, Err(AskError::Send(_))));
+    sent.map(Result::is_err).collect()
 }
 
 /// Returns the packet loss and the blocked paths from this node to its peers.
@@ -98,110 +112,124 @@ pub(crate) fn reach(admin: &AdminState) -> Reach {
     Reach { losses: recent.pings.losses(), blocked, tcp_only: admin.node.is_tcp_only(), ..Reach::default() }
 }
 
-/// Returns the findings about this node.
+/// Returns the findings about this node. Also samples the counters, and records when each problem began.
 pub(crate) fn findings(admin: &AdminState) -> Vec<Finding> {
-    count(admin);
-    let health = join_health(&admin.node);
-    let mut found = membership_findings(admin, &health);
-    found.extend(process_findings(admin));
-    found.extend(feature_findings(admin));
+    let counters = Counters::of(&admin.node.metrics());
+    admin.recent().record_counters(now(), counters);
 
-    let is_cut_off = found.iter().any(|found| matches!(found.about, Kind::Join | Kind::Alone));
+    let health = join_health(&admin.node);
+    let mut findings = membership_findings(admin, &health);
+    findings.extend(process_findings(admin));
+    findings.extend(feature_findings(admin));
+
+    let is_cut_off = findings.iter().any(|finding| matches!(finding.about, Kind::Join | Kind::Alone));
     if is_cut_off || matches!(health, JoinHealth::Starting | JoinHealth::Left) {
-        found.retain(|found| !found.about.needs_cluster());
+        findings.retain(|finding| !finding.about.needs_cluster());
     }
     // After a stop of all replicas, a job is overdue until it has had the chance to run.
     if is_new(&admin.node) {
-        found.retain(|found| found.job.as_ref().is_none_or(|job| job.has_failures));
+        findings.retain(|finding| finding.job.as_ref().is_none_or(|job| job.has_failures));
     }
 
-    admin.onsets().date(&mut found, now());
-    found.retain(|found| !found.about.occurs_in_deploys() || found.seconds >= Some(START_PERIOD.as_secs()));
-    found
+    admin.onsets().assign_ages(&mut findings, now());
+    findings.retain(|finding| {
+        let is_lasting = finding.seconds.is_some_and(|age| age >= START_PERIOD.as_secs());
+        is_lasting || !finding.about.occurs_in_deploys()
+    });
+    findings
 }
 
 fn membership_findings(admin: &AdminState, health: &JoinHealth) -> Vec<Finding> {
     let node = &admin.node;
     let mut refused = node.refused_peers();
     // A refused proxy has a finding of its own.
-    let proxy = node.source_problems().refused;
-    refused.retain(|peer| Some(peer.host) != proxy);
-    let mut found = refusals::findings(node, health, &refused);
-
-    if !found.iter().any(|found| found.about == Kind::Join) {
-        let isolated =
-            |silence| about_self(admin, Kind::Alone, "is isolated: no peer responds to it").with_age(silence);
-        found.extend(isolation(admin).map(isolated).or_else(|| joining::cause(node, health)));
+    if let Some(proxy) = node.source_problems().refused {
+        refused.retain(|peer| peer.host != proxy);
     }
-    found.extend(joining::empty_seeds(node));
-    found
+    let mut findings = refusals::findings(node, health, &refused);
+
+    let has_join_finding = findings.iter().any(|finding| finding.about == Kind::Join);
+    if !has_join_finding {
+        if let Some(silence) = isolated_for(admin) {
+            let isolation = about_this_node(admin, Kind::Alone, "is isolated: no peer responds to it");
+            findings.push(isolation.with_age(silence));
+        } else if let Some(join_failure) = joining::failure(node, health) {
+            findings.push(join_failure);
+        }
+    }
+
+    findings.extend(joining::empty_seeds(node));
+    findings
 }
 
 fn process_findings(admin: &AdminState) -> Vec<Finding> {
     let recent = admin.recent();
-    let counters = recent.increase();
-    let mut found = Vec::new();
-    if let Some((span, ago)) = recent.last_pause(now()) {
-        let text = format!("was paused for {} s", span.as_secs());
-        found.push(about_self(admin, Kind::Paused, &text).with_age(span + ago));
+    let mut findings = Vec::new();
+
+    if let Some(pause) = recent.last_pause(now()) {
+        let predicate = format!("was paused for {} s", pause.duration.as_secs());
+        let age = pause.duration + pause.time_since_end;
+        findings.push(about_this_node(admin, Kind::Paused, &predicate).with_age(age));
     }
 
-    let mut add = |about, text: String| found.push(finding(about, text));
     let score = admin.node.health();
     if score > MAX_HEALTHY_SCORE && !recent.is_recovering(now()) {
-        add(
-            Kind::Health,
-            format!("health score is {score}: the node is overloaded or has poor connectivity"),
-        );
-    }
-    if counters.udp_lost >= MIN_UDP_LOST && !recent.pings.losses().is_empty() {
-        let lost = counters.udp_lost;
-        let why = "UDP is blocked or lossy";
-        add(Kind::Udp, format!("{lost} probes in the last minute were answered only over TCP: {why}"));
+        let text = format!("health score is {score}: the node is overloaded or has poor connectivity");
+        findings.push(finding(Kind::Health, text));
     }
 
-    let times = |times: u64| if times == 1 { "once".to_owned() } else { format!("{times} times") };
-    if counters.file_failures > 0 {
-        add(
-            Kind::Files,
-            format!("reading or writing the rejoin file failed {}", times(counters.file_failures)),
+    let Counters { udp_lost, file_failures, panics, .. } = recent.increase();
+    if udp_lost >= MIN_UDP_LOST && !recent.pings.losses().is_empty() {
+        let text = format!(
+            "{udp_lost} probes in the last minute were answered only over TCP: UDP is blocked or lossy"
         );
+        findings.push(finding(Kind::Udp, text));
     }
-    if counters.panics > 0 {
-        add(Kind::Panics, format!("actors panicked {} in the last minute", times(counters.panics)));
+    if file_failures > 0 {
+        let text = format!("reading or writing the rejoin file failed {}", format_times(file_failures));
+        findings.push(finding(Kind::Files, text));
     }
-    found
+    if panics > 0 {
+        let text = format!("actors panicked {} in the last minute", format_times(panics));
+        findings.push(finding(Kind::Panics, text));
+    }
+    findings
 }
 
 fn feature_findings(admin: &AdminState) -> Vec<Finding> {
     let node = &admin.node;
     let metrics = node.metrics();
     let view = node.view();
-    let own = view.local().name();
+    let local_name = view.local().name();
 
-    let mut found = Vec::from_iter(network::findings(own, &metrics, &node.source_problems()));
-    found.extend(jobs::findings(&metrics.schedules, node.now()));
+    let mut findings = network::findings(local_name, &metrics, &node.source_problems());
+    findings.extend(jobs::findings(&metrics.schedules, node.now()));
     if view.alive_count() > 1 {
-        found.extend(keyed::unprotected(&metrics.keyed));
+        findings.extend(keyed::unprotected(&metrics.keyed));
     }
-    found.extend(keyed::recent_findings(&admin.recent().increase()));
-    found.extend(maps::findings(&metrics.maps));
-    found.extend(message_types::findings(node, own));
-    found.extend(raft::findings(node));
+    let increase = admin.recent().increase();
+    findings.extend(keyed::recent_findings(&increase));
+    findings.extend(maps::findings(&metrics.maps));
+    findings.extend(message_types::findings(node, local_name));
+    findings.extend(raft::findings(node));
 
-    if let Some(lines) = admin.logs.get() {
-        let recent = lines.warnings().after(now().checked_sub(RECENT_WINDOW));
-        found.extend(warnings::findings(&recent, metrics.udp_fallback > 0, &view));
+    if let Some(logs) = admin.logs.get() {
+        let recent_warnings = logs.warnings().after(now().checked_sub(RECENT_WINDOW));
+        let has_fallen_back = metrics.udp_fallback > 0;
+        findings.extend(warnings::findings(&recent_warnings, has_fallen_back, &view));
     }
-    found.extend(node.certificate_warning().map(|warning| finding(Kind::Certificate, warning)));
-    found
+    if let Some(warning) = node.certificate_warning() {
+        findings.push(finding(Kind::Certificate, warning));
+    }
+    findings
 }
 
 /// Returns the hints about this node.
 pub(crate) fn hints(admin: &AdminState) -> Vec<Finding> {
     let metrics = admin.node.metrics();
-    let mut hints =
-        [network::hints(&metrics), jobs::hints(&metrics.schedules), joining::hints(&admin.node)].concat();
+    let mut hints = network::hints(&metrics);
+    hints.extend(jobs::hints(&metrics.schedules));
+    hints.extend(joining::hints(&admin.node));
 
     // A single replica cannot have backups, which must not make `memberlist status` fail.
     if admin.node.view().alive_count() == 1 {
@@ -210,8 +238,13 @@ pub(crate) fn hints(admin: &AdminState) -> Vec<Finding> {
     hints
 }
 
-fn about_self(admin: &AdminState, about: Kind, predicate: &str) -> Finding {
+/// Creates a finding that blames this node. Its text is the node's name, followed by `predicate`.
+fn about_this_node(admin: &AdminState, kind: Kind, predicate: &str) -> Finding {
     let view = admin.node.view();
-    let own = view.local().name();
-    finding(about, format!("{own} {predicate}")).blaming(&[own])
+    let name = view.local().name();
+    finding(kind, format!("{name} {predicate}")).blaming(&[name])
+}
+
+fn format_times(count: u64) -> String {
+    if count == 1 { "once".to_owned() } else { format!("{count} times") }
 }

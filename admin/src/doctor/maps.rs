@@ -1,42 +1,38 @@
-//! Findings about a node's shared maps, sets, cells and counters.
+//! Findings about a node's shared maps, sets, cells and counters. A holder is a node that has a replica of such a
+//! value.
 
 use std::collections::BTreeMap;
 
 use actix_memberlist::Name;
 use actix_memberlist::metrics::MapMetrics;
 
-use super::causes::{Located, blamed};
-use super::finding::{Finding, Kind, finding, first_few, for_each_name, list_names};
+use super::causes::{are_all_in, blamed};
+use super::finding::{Finding, Kind, Located, check_each, finding, first_few, list_names};
 
 /// A map is reported as nearly full once it has used this percentage of its size budget.
-const NEARLY_FULL: u64 = 80;
+const NEARLY_FULL_PERCENT: u64 = 80;
 
 /// Maximum number of holders in the details of one finding, which keeps the reports of a large cluster small.
 const MAX_INVOLVED: usize = 32;
 
-/// A function that checks a shared map for one kind of problem. If the map has the problem, the function
-/// describes the problem. Otherwise, it returns `None`.
-type Check = fn(&MapMetrics) -> Option<String>;
-
-const CHECKS: [(Kind, Check); 4] = [
-    (Kind::MapFile, save_failure),
-    (Kind::MapFull, nearly_full),
-    (Kind::MapUnsynced, not_synced),
-    (Kind::MapTtl, missing_ttl),
-];
-
 pub(super) fn findings(maps: &BTreeMap<Name, MapMetrics>) -> Vec<Finding> {
-    let checked = CHECKS.into_iter().flat_map(|(about, check)| for_each_name(about, maps, check));
-    checked.chain(first_few(maps.iter().filter_map(|(name, map)| differing_copies(name, map)))).collect()
+    let mut findings = check_each(Kind::MapFile, maps, save_failure);
+    findings.extend(check_each(Kind::MapFull, maps, nearly_full));
+    findings.extend(check_each(Kind::MapUnsynced, maps, not_synced));
+    findings.extend(check_each(Kind::MapTtl, maps, missing_ttl));
+
+    let differing_maps = maps.iter().filter_map(|(name, map)| differing_copies(name, map));
+    findings.extend(first_few(differing_maps));
+    findings
 }
 
 /// Drops what the peers report about a member that cannot save its maps. Such a member does not confirm the writes
 /// that must be saved, such as logouts.
-pub(super) fn prefer_failing_disks(found: &mut Vec<Located>) {
-    let failing = blamed(found, &[Kind::MapFile]);
-    found.retain(|(_, Finding { about, involves, .. })| {
-        let is_explained = !involves.is_empty() && involves.iter().all(|member| failing.contains(member));
-        !(is_explained && matches!(about, Kind::MapDiffers | Kind::Log))
+pub(super) fn prefer_failing_disks(findings: &mut Vec<Located>) {
+    let failing_members = blamed(findings, &[Kind::MapFile]);
+    findings.retain(|Located { finding, .. }| match finding.about {
+        Kind::MapDiffers | Kind::Log => !are_all_in(&finding.involves, &failing_members),
+        _ => true,
     });
 }
 
@@ -46,21 +42,24 @@ fn save_failure(map: &MapMetrics) -> Option<String> {
 }
 
 fn nearly_full(&MapMetrics { bytes, budget, budget_used, .. }: &MapMetrics) -> Option<String> {
-    let percent = budget_used.saturating_mul(100).checked_div(budget).filter(|used| *used >= NEARLY_FULL)?;
+    let percent = budget_used.saturating_mul(100).checked_div(budget)?;
+    if percent < NEARLY_FULL_PERCENT {
+        return None;
+    }
+
     // Each amount is a separate word, so that findings from several nodes are merged even if the amounts
     // differ.
-    Some(if budget_used > bytes {
-        format!(
-            "uses {bytes} bytes of a shared budget that is {percent} % full, with {budget_used} of \
-                {budget} bytes"
-        )
+    let usage = format!("is {percent} % full, with {budget_used} of {budget} bytes");
+    let is_budget_shared = budget_used > bytes;
+    if is_budget_shared {
+        Some(format!("uses {bytes} bytes of a shared budget that {usage}"))
     } else {
-        format!("is {percent} % full, with {budget_used} of {budget} bytes")
-    })
+        Some(usage)
+    }
 }
 
 fn differing_copies(name: &Name, map: &MapMetrics) -> Option<Finding> {
-    let members = listed(&map.differing_holders)?;
+    let members = list_sorted(&map.differing_holders)?;
     let text = format!("{name:?} has differed from the copy on {members} for over a minute");
     let involves = map.differing_holders.iter().take(MAX_INVOLVED).map(ToString::to_string).collect();
     Some(Finding { involves, ..finding(Kind::MapDiffers, text) })
@@ -72,13 +71,13 @@ fn not_synced(map: &MapMetrics) -> Option<String> {
 }
 
 fn missing_ttl(map: &MapMetrics) -> Option<String> {
-    let members = listed(&map.holders_without_ttl)?;
+    let members = list_sorted(&map.holders_without_ttl)?;
     Some(format!("has no TTL on {members}, where its entries never expire"))
 }
 
 /// Formats member names as a sorted list, so that all nodes report the same text. Returns `None` if there are
 /// no members.
-fn listed(members: &[Name]) -> Option<String> {
+fn list_sorted(members: &[Name]) -> Option<String> {
     let mut names: Vec<&str> = members.iter().map(|name| &**name).collect();
     names.sort_unstable();
     (!names.is_empty()).then(|| list_names(&names))
@@ -93,28 +92,31 @@ mod tests {
     /// findings.
     fn found(names: &[&str], change: impl Fn(&mut MapMetrics)) -> Vec<Finding> {
         let mut map = MapMetrics::default();
-        (map.is_synced, map.budget) = (true, 1000);
+        map.is_synced = true;
+        map.budget = 1000;
         change(&mut map);
         findings(&names.iter().map(|name| ((*name).into(), map.clone())).collect())
     }
 
     fn filled(bytes: u64) -> impl Fn(&mut MapMetrics) {
-        move |map| (map.bytes, map.budget_used) = (bytes, bytes)
+        move |map| {
+            map.bytes = bytes;
+            map.budget_used = bytes;
+        }
     }
 
     fn full_disk(map: &mut MapMetrics) {
         map.save_error = Some("/data/flags: no space".to_owned());
     }
 
+    /// Asserts that `change` causes exactly one finding, whose text and advice contain the given excerpts.
     #[track_caller]
-    fn assert_one(change: impl Fn(&mut MapMetrics), about: Kind, words: [&str; 2]) {
-        let found = found(&["flags"], change);
-        let [finding] = &found[..] else { panic!("{found:?}") };
-        let (text, advice) = (&finding.text, finding.about.advice());
-        assert!(
-            finding.about == about && text.contains(words[0]) && advice.contains(words[1]),
-            "{finding:?}"
-        );
+    fn assert_one(change: impl Fn(&mut MapMetrics), kind: Kind, [text, advice]: [&str; 2]) {
+        let findings = found(&["flags"], change);
+        let [finding] = &findings[..] else { panic!("{findings:?}") };
+        assert_eq!(finding.about, kind);
+        assert!(finding.text.contains(text), "{finding:?}");
+        assert!(finding.about.advice().contains(advice), "{finding:?}");
     }
 
     #[test]
@@ -125,7 +127,10 @@ mod tests {
             Kind::MapFull,
             ["\"flags\" is 80 % full, with 800 of 1000", "Raise max_bytes"],
         );
-        let shared = |map: &mut MapMetrics| (map.bytes, map.budget_used) = (10, 950);
+        let shared = |map: &mut MapMetrics| {
+            map.bytes = 10;
+            map.budget_used = 950;
+        };
         assert_one(shared, Kind::MapFull, ["10 bytes of a shared budget that is 95 %", "max_shared_state"]);
         assert_eq!(found(&["flags"], |map| map.budget = 0), []);
     }
@@ -146,18 +151,19 @@ mod tests {
             let mut at_peer =
                 found(&["flags"], |map| map.differing_holders.extend(peers.iter().map(|&peer| peer.into())));
             at_peer.push(finding(Kind::Log, "a holder does not confirm writes").involving(peers));
-            let mut all = vec![("n1".to_owned(), found(&["flags"], full_disk).remove(0))];
-            all.extend(at_peer.into_iter().map(|finding| ("n2".to_owned(), finding)));
+            let mut all = vec![found(&["flags"], full_disk).remove(0).located_at("n1")];
+            all.extend(at_peer.into_iter().map(|finding| finding.located_at("n2")));
 
             prefer_failing_disks(&mut all);
-            assert_eq!((all.len(), &all[0].1.about), (expected, &Kind::MapFile));
+            assert_eq!((all.len(), &all[0].finding.about), (expected, &Kind::MapFile));
         }
     }
 
     #[test]
     fn findings_are_merged_across_nodes_but_not_across_maps() {
-        let (one, two) = (found(&["1", "2"], filled(800)), found(&["1"], filled(900)));
-        let all = merged(&[("n1", &one[0]), ("n1", &one[1]), ("n2", &two[0])]);
+        let at_n1 = found(&["1", "2"], filled(800));
+        let at_n2 = found(&["1"], filled(900));
+        let all = merged(&[("n1", &at_n1[0]), ("n1", &at_n1[1]), ("n2", &at_n2[0])]);
         assert_eq!(all.iter().map(|cause| cause.reporters.join(" ")).collect::<Vec<_>>(), ["n1 n2", "n1"]);
     }
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::finding::{CauseKey, Finding};
 
 /// The wall clock counts as adjusted if it has moved by this many milliseconds against the monotonic clock.
-const CLOCK_STEP: u64 = 2000;
+const CLOCK_STEP: u128 = 2000;
 
 /// The seconds since each setting last changed, or since the node started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,61 +19,91 @@ pub(crate) struct SettingAges {
     pub(crate) clock: u64,
 }
 
+/// The time at which each of the node's current problems and settings was first observed.
 #[derive(Debug, Default)]
 pub(crate) struct Onsets {
-    /// When each current problem was first observed.
     problems: BTreeMap<CauseKey, Instant>,
-    keys: Option<(Vec<String>, Instant)>,
-    label: Option<(String, Instant)>,
-    /// A reading of the wall clock, in milliseconds, and the time at which it was taken.
-    clock: Option<(u64, Instant)>,
-    /// Whether the node is ready and whether it is drained, and since when.
-    probe: Option<([bool; 2], Instant)>,
+    keys: Option<Observed<Vec<String>>>,
+    label: Option<Observed<String>>,
+    /// The first reading of the wall clock since its last adjustment, in milliseconds.
+    clock: Option<Observed<u64>>,
+    probe: Option<Observed<ProbeResult>>,
+}
+
+/// A value, and the time at which it was first observed.
+#[derive(Debug)]
+struct Observed<T> {
+    value: T,
+    since: Instant,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct ProbeResult {
+    is_ready: bool,
+    is_drained: bool,
 }
 
 impl Onsets {
     /// Gives an age to each finding that has none, and forgets the problems that have ended.
-    pub(super) fn date(&mut self, found: &mut [Finding], now: Instant) {
-        let before = std::mem::take(&mut self.problems);
-        for finding in found.iter_mut().filter(|finding| finding.seconds.is_none()) {
+    pub(super) fn assign_ages(&mut self, findings: &mut [Finding], now: Instant) {
+        let previous_problems = std::mem::take(&mut self.problems);
+        for finding in findings.iter_mut().filter(|finding| finding.seconds.is_none()) {
             let cause = finding.cause();
-            let start = before.get(&cause).copied().unwrap_or(now);
-            finding.seconds = Some(seconds(start, now));
+            let start = previous_problems.get(&cause).copied().unwrap_or(now);
+            finding.seconds = Some(seconds_between(start, now));
             self.problems.insert(cause, start);
         }
     }
 
     /// Records the result of the readiness probe, and returns its age in seconds.
     pub(crate) fn note_probe(&mut self, probe: &Probe, now: Instant) -> u64 {
-        let result = [probe.is_ready(), probe.is_drained];
-        self.probe.take_if(|(before, _)| *before != result);
-        seconds(self.probe.get_or_insert((result, now)).1, now)
+        let result = ProbeResult { is_ready: probe.is_ready(), is_drained: probe.is_drained };
+        observe(&mut self.probe, result, now)
     }
 
-    /// Records the current settings. `time` is the wall-clock time in milliseconds.
+    /// Records the current settings. `wall_time` is the wall-clock time in milliseconds.
     pub(crate) fn note_settings(
         &mut self,
         keys: &[String],
         label: &str,
-        time: u64,
+        wall_time: u64,
         now: Instant,
     ) -> SettingAges {
-        self.keys.take_if(|(before, _)| before != keys);
-        self.label.take_if(|(before, _)| before != label);
-        self.clock.take_if(|(before, at)| {
-            let expected = u128::from(*before) + now.saturating_duration_since(*at).as_millis();
-            expected.abs_diff(time.into()) > CLOCK_STEP.into()
-        });
         SettingAges {
-            keys: seconds(self.keys.get_or_insert_with(|| (keys.to_vec(), now)).1, now),
-            label: seconds(self.label.get_or_insert_with(|| (label.to_owned(), now)).1, now),
-            clock: seconds(self.clock.get_or_insert((time, now)).1, now),
+            keys: observe(&mut self.keys, keys.to_vec(), now),
+            label: observe(&mut self.label, label.to_owned(), now),
+            clock: self.observe_clock(wall_time, now),
+        }
+    }
+
+    /// Returns the seconds since the wall clock was last adjusted.
+    fn observe_clock(&mut self, wall_time: u64, now: Instant) -> u64 {
+        if let Some(reading) = &self.clock {
+            let elapsed = now.saturating_duration_since(reading.since);
+            let expected = u128::from(reading.value) + elapsed.as_millis();
+            if expected.abs_diff(wall_time.into()) <= CLOCK_STEP {
+                return elapsed.as_secs();
+            }
+        }
+
+        self.clock = Some(Observed { value: wall_time, since: now });
+        0
+    }
+}
+
+/// Records `value` if it differs from the last observed value. Returns the seconds since it last changed.
+fn observe<T: PartialEq>(last: &mut Option<Observed<T>>, value: T, now: Instant) -> u64 {
+    match last {
+        Some(observed) if observed.value == value => seconds_between(observed.since, now),
+        _ => {
+            *last = Some(Observed { value, since: now });
+            0
         }
     }
 }
 
-fn seconds(start: Instant, now: Instant) -> u64 {
-    now.saturating_duration_since(start).as_secs()
+fn seconds_between(start: Instant, end: Instant) -> u64 {
+    end.saturating_duration_since(start).as_secs()
 }
 
 #[cfg(test)]
@@ -85,11 +115,12 @@ mod tests {
 
     #[test]
     fn problem_keeps_its_start_until_it_ends() {
-        let (mut onsets, start) = (Onsets::default(), Instant::now());
+        let mut onsets = Onsets::default();
+        let start = Instant::now();
         let mut age = |seconds, text: Option<&str>| {
             let mut found: Vec<_> = text.map(|text| finding(Kind::Health, text)).into_iter().collect();
-            onsets.date(&mut found, start + Duration::from_secs(seconds));
-            found.pop().and_then(|finding| finding.seconds)
+            onsets.assign_ages(&mut found, start + Duration::from_secs(seconds));
+            found.pop()?.seconds
         };
         let ages =
             [age(0, Some("score 4")), age(30, Some("score 6")), age(40, None), age(50, Some("score 4"))];
@@ -98,7 +129,8 @@ mod tests {
 
     #[test]
     fn each_setting_has_the_age_of_its_last_change() {
-        let (mut onsets, start) = (Onsets::default(), Instant::now());
+        let mut onsets = Onsets::default();
+        let start = Instant::now();
         let mut note = |seconds, key: &str, time| {
             onsets.note_settings(&[key.to_owned()], "", time, start + Duration::from_secs(seconds))
         };

@@ -1,11 +1,13 @@
 //! Tracks blocked network paths. A path is blocked if this node's TCP or UDP traffic does not reach a live
 //! peer.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use actix_memberlist::{MemberState, View};
+use actix_memberlist::{Member, MemberState, View};
 use serde::{Deserialize, Serialize};
 
 /// Interval at which the node samples its problem counters and tests the network paths to its peers.
@@ -35,34 +37,48 @@ pub(crate) enum Over {
 /// A blocked path, as reported by the sending node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Blocked {
+    /// The name of the peer that cannot be reached.
     pub(crate) to: String,
     pub(crate) over: Over,
+    /// How long the path has been blocked.
     pub(crate) seconds: u64,
 }
 
-/// Tracks the blocked network paths from this node, and the time at which each became blocked. Also remembers
-/// which peer was tested last, so that successive checks rotate through all peers.
+/// A network path from this node.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Path {
+    peer: String,
+    protocol: Over,
+}
+
+/// The results of testing the network paths from this node.
 #[derive(Debug, Default)]
 pub(crate) struct Paths {
-    blocked: BTreeMap<(String, Over), Instant>,
-    last: String,
+    /// The time at which each blocked path became blocked.
+    blocked_since: BTreeMap<Path, Instant>,
+    /// The peer that was tested last, so that successive checks rotate through all peers.
+    last_tested: String,
 }
 
 impl Paths {
     /// Returns the blocked network paths from this node to live members, oldest first. A path is included
     /// only if at least two checks have found it blocked.
-    pub(crate) fn blocked(&self, view: &View, now: Instant) -> Vec<Blocked> {
-        let is_reported = |((to, _), since): &(&(String, Over), &Instant)| {
-            let is_alive = view.get(to).is_some_and(|member| member.state == MemberState::Alive);
-            is_alive && now.saturating_duration_since(**since) > CHECK_INTERVAL
-        };
-        let mut paths: Vec<_> = self.blocked.iter().filter(is_reported).collect();
-        paths.sort_by_key(|(_, since)| **since);
-        let reported = paths.into_iter().take(MAX_BLOCKED).map(|((to, over), since)| {
-            let seconds = now.saturating_duration_since(*since).as_secs();
-            Blocked { to: to.clone(), over: *over, seconds }
-        });
-        reported.collect()
+    pub(super) fn blocked(&self, view: &View, now: Instant) -> Vec<Blocked> {
+        let mut confirmed = Vec::new();
+        for (path, since) in &self.blocked_since {
+            let is_alive = view.get(&path.peer).is_some_and(|member| member.state == MemberState::Alive);
+            let age = now.saturating_duration_since(*since);
+            if is_alive && age > CHECK_INTERVAL {
+                confirmed.push((path, age));
+            }
+        }
+
+        confirmed.sort_by_key(|(_, age)| Reverse(*age));
+        confirmed
+            .into_iter()
+            .take(MAX_BLOCKED)
+            .map(|(path, age)| Blocked { to: path.peer.clone(), over: path.protocol, seconds: age.as_secs() })
+            .collect()
     }
 
     /// Chooses the peers to test in the next check. The check opens a test connection to each of them. The
@@ -70,30 +86,50 @@ impl Paths {
     ///
     /// - the next few peers in name order;
     /// - up to `MAX_BLOCKED` peers whose last test connection failed.
-    pub(super) fn next(&mut self, view: &View) -> Vec<(String, SocketAddr)> {
-        let others = view.all().filter(|m| m.state == MemberState::Alive && m.id != view.local().id);
-        let mut others: Vec<_> = others.collect();
-        others.sort_unstable_by_key(|member| member.name());
-        self.blocked.retain(|(to, _), _| others.binary_search_by_key(&&**to, |member| member.name()).is_ok());
-        let at = others.partition_point(|member| member.name() <= &*self.last);
-        let row = others[at..].iter().chain(&others[..at]).take(DIALS_PER_CHECK);
-        let again = self.blocked.keys().filter(|(_, over)| *over == Over::Tcp).take(MAX_BLOCKED);
-        let again = again.filter_map(|(to, _)| view.get(to));
-        let mut chosen: BTreeMap<_, _> = BTreeMap::new();
-        for member in row {
-            member.name().clone_into(&mut self.last);
-            chosen.insert(member.name().to_owned(), member.addr);
+    ///
+    /// Also forgets the paths to the peers that are no longer alive.
+    pub(super) fn choose_peers(&mut self, view: &View) -> Vec<(String, SocketAddr)> {
+        let peers = sorted_live_peers(view);
+        self.blocked_since.retain(|path, _| {
+            let name = path.peer.as_str();
+            peers.binary_search_by_key(&name, |peer| peer.name()).is_ok()
+        });
+
+        // The rotation continues after the peer that was tested last, and wraps around.
+        let next_index = peers.partition_point(|peer| peer.name() <= self.last_tested.as_str());
+        let (tested, untested) = peers.split_at(next_index);
+        let mut chosen = BTreeMap::new();
+        for peer in untested.iter().chain(tested).take(DIALS_PER_CHECK) {
+            peer.name().clone_into(&mut self.last_tested);
+            chosen.insert(peer.name().to_owned(), peer.addr);
         }
-        chosen.extend(again.map(|member| (member.name().to_owned(), member.addr)));
+
+        let blocked_tcp_paths = self.blocked_since.keys().filter(|path| path.protocol == Over::Tcp);
+        for path in blocked_tcp_paths.take(MAX_BLOCKED) {
+            if let Some(peer) = view.get(&path.peer) {
+                chosen.insert(peer.name().to_owned(), peer.addr);
+            }
+        }
         chosen.into_iter().collect()
     }
 
-    pub(super) fn note(&mut self, to: &str, over: Over, gets_through: bool, now: Instant) {
-        let path = (to.to_owned(), over);
-        if gets_through {
-            self.blocked.remove(&path);
+    /// Records the result of testing a path.
+    pub(super) fn record(&mut self, peer: &str, protocol: Over, is_open: bool, now: Instant) {
+        let path = Path { peer: peer.to_owned(), protocol };
+        if is_open {
+            self.blocked_since.remove(&path);
         } else {
-            self.blocked.entry(path).or_insert(now);
+            self.blocked_since.entry(path).or_insert(now);
         }
     }
+}
+
+/// Returns the live members other than this node, sorted by name.
+fn sorted_live_peers(view: &View) -> Vec<&Arc<Member>> {
+    let mut peers: Vec<_> = view
+        .all()
+        .filter(|member| member.state == MemberState::Alive && member.id != view.local().id)
+        .collect();
+    peers.sort_unstable_by_key(|peer| peer.name());
+    peers
 }

@@ -28,26 +28,56 @@ const MAX_MEASURED: usize = 16;
 #[derive(Debug, Default)]
 struct History {
     /// One bit for each of the last 64 pings, set if the ping was lost. The lowest bit is the latest ping.
-    lost: u64,
-    pings: u32,
-    checks: u32,
+    loss_bits: u64,
+    /// The number of pings that `loss_bits` records.
+    ping_count: u32,
+    /// The number of periodic checks that have pinged the peer.
+    check_count: u32,
 }
 
+impl History {
+    fn record_ping(&mut self, is_lost: bool) {
+        self.loss_bits <<= 1;
+        if is_lost {
+            self.loss_bits |= 1;
+        }
+        self.ping_count = (self.ping_count + 1).min(u64::BITS);
+    }
+
+    /// Returns the number of pings that were lost since the last answer.
+    fn consecutive_losses(&self) -> u32 {
+        self.loss_bits.trailing_ones()
+    }
+
+    /// Returns the number of pings that were answered since the last loss.
+    fn consecutive_answers(&self) -> usize {
+        self.loss_bits.trailing_zeros().min(self.ping_count) as usize
+    }
+
+    fn loss(&self) -> Loss {
+        let lost_count = self.loss_bits.count_ones();
+        Loss { share: lost_count as f32 / self.ping_count as f32, missed: self.consecutive_losses() }
+    }
+}
+
+/// The measurements that are in progress.
 #[derive(Debug, Default)]
 pub(crate) struct Pings {
     /// The failure detector's statistics at the previous check, for the peers that had lost probes.
-    probes: BTreeMap<NodeId, ProbeStats>,
+    previous_probes: BTreeMap<NodeId, ProbeStats>,
+    /// The peers that are being measured, by name.
     measured: BTreeMap<String, History>,
 }
 
 /// Returns how many pings a check sends to each measured peer.
 pub(super) fn series_len(view: &View) -> usize {
-    (PINGS_PER_MEMBER / view.alive_count().max(1)).clamp(1, CLEAN_SERIES)
+    let pings_per_sender = PINGS_PER_MEMBER / view.alive_count().max(1);
+    pings_per_sender.clamp(1, CLEAN_SERIES)
 }
 
 impl Pings {
-    /// Returns the peers to ping in this check.
-    pub(super) fn next(
+    /// Starts a measurement for each peer that has lost more probes, and returns the peers to ping in this check.
+    pub(super) fn choose_peers(
         &mut self,
         mut probes: BTreeMap<NodeId, ProbeStats>,
         view: &View,
@@ -55,41 +85,48 @@ impl Pings {
         let is_present = |name: &str| view.get(name).is_some_and(|member| member.state.is_present());
         self.measured.retain(|name, _| is_present(name));
         probes.retain(|id, stats| stats.loss > 0.0 && is_present(id.name()));
+
         for (id, stats) in &probes {
-            let is_worse = |before: &ProbeStats| stats.loss > before.loss || stats.missed > before.missed;
-            if self.probes.get(id).is_none_or(is_worse) && self.measured.len() < MAX_MEASURED {
+            let has_new_loss = match self.previous_probes.get(id) {
+                Some(previous) => stats.loss > previous.loss || stats.missed > previous.missed,
+                None => true,
+            };
+            if has_new_loss && self.measured.len() < MAX_MEASURED {
                 self.measured.entry(id.name().to_owned()).or_default();
             }
         }
-        self.probes = probes;
-        let members = self.measured.keys().filter_map(|name| view.get(name));
-        let alive = members.filter(|member| member.state == MemberState::Alive);
-        alive.map(|member| (member.name().to_owned(), member.addr)).collect()
+        self.previous_probes = probes;
+
+        self.measured
+            .keys()
+            .filter_map(|name| view.get(name))
+            .filter(|member| member.state == MemberState::Alive)
+            .map(|member| (member.name().to_owned(), member.addr))
+            .collect()
     }
 
     /// Records which pings of a series were lost. Returns the number of pings lost since the last answer.
-    pub(super) fn note(&mut self, to: &str, lost: &[bool]) -> u32 {
-        let Some(history) = self.measured.get_mut(to) else { return 0 };
-        for is_lost in lost {
-            history.lost = history.lost << 1 | u64::from(*is_lost);
-            history.pings = (history.pings + 1).min(u64::BITS);
+    pub(super) fn record(&mut self, peer: &str, losses: &[bool]) -> u32 {
+        let Some(history) = self.measured.get_mut(peer) else { return 0 };
+        for &is_lost in losses {
+            history.record_ping(is_lost);
         }
-        history.checks = history.checks.saturating_add(1);
-        let missed = history.lost.trailing_ones();
-        if history.lost.trailing_zeros().min(history.pings) as usize >= CLEAN_SERIES {
-            self.measured.remove(to);
+        history.check_count = history.check_count.saturating_add(1);
+
+        let consecutive_losses = history.consecutive_losses();
+        if history.consecutive_answers() >= CLEAN_SERIES {
+            self.measured.remove(peer);
         }
-        missed
+        consecutive_losses
     }
 
     /// Returns the loss to each peer. One check is not enough, because a brief pause loses a whole series.
     pub(super) fn losses(&self) -> BTreeMap<String, Loss> {
-        let lossy = self.measured.iter().filter(|(_, history)| history.checks > 1 && history.lost != 0);
-        let loss = |history: &History| Loss {
-            share: history.lost.count_ones() as f32 / history.pings as f32,
-            missed: history.lost.trailing_ones(),
-        };
-        lossy.map(|(name, history)| (name.clone(), loss(history))).collect()
+        self.measured
+            .iter()
+            .filter(|(_, history)| history.check_count > 1 && history.loss_bits != 0)
+            .map(|(name, history)| (name.clone(), history.loss()))
+            .collect()
     }
 }
 
@@ -102,7 +139,8 @@ mod tests {
         let mut pings =
             Pings { measured: [("n2".to_owned(), History::default())].into(), ..Pings::default() };
         let mut share = |lost: usize| {
-            pings.note("n2", &Vec::from_iter((0..CLEAN_SERIES).map(|ping| ping < lost)));
+            let losses: Vec<_> = (0..CLEAN_SERIES).map(|ping| ping < lost).collect();
+            pings.record("n2", &losses);
             pings.losses().get("n2").map(|loss| loss.share)
         };
         assert_eq!([share(4), share(6), share(0), share(4)], [None, Some(0.25), None, None]);

@@ -7,9 +7,10 @@ use super::finding::{Finding, Kind, finding};
 
 /// Returns a finding for each group that lacks voters which the application lists.
 pub(super) fn findings(node: &Cluster) -> Vec<Finding> {
-    let groups = MissingVoters::found_on(node).into_iter().map(|missing| {
-        let names: Vec<_> = missing.names.iter().map(String::as_str).collect();
-        finding(Kind::RaftVoters, missing.to_string()).blaming(&names).with_advice(missing.advice())
-    });
-    groups.collect()
+    MissingVoters::found_on(node).iter().map(|missing| describe(missing)).collect()
+}
+
+fn describe(missing: &MissingVoters) -> Finding {
+    let names: Vec<_> = missing.names.iter().map(String::as_str).collect();
+    finding(Kind::RaftVoters, missing.to_string()).blaming(&names).with_advice(missing.advice())
 }

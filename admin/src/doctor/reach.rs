@@ -1,18 +1,24 @@
 //! Derives packet loss and blocked paths from the reports of all nodes. This module performs no I/O.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::causes::Located;
-use super::finding::{Kind, finding, list_names};
+use super::finding::{Kind, Located, finding, list_names};
 use super::paths::{Blocked, MIN_MISSED_PINGS, Over};
 
 /// The threshold for reporting that a member loses packets. It applies to the fraction of lost pings to that
 /// member, averaged over all peers. The threshold is needed because even a healthy path occasionally loses
 /// one ping in eight.
 pub(crate) const MIN_LOSS: f32 = 0.08;
+
+/// The threshold for reporting packet loss if only two nodes have sent a report.
+const MIN_LOSS_OF_TWO_NODES: f32 = 2.0 * MIN_LOSS;
+
+/// The report of each node, by name.
+type ReachByNode<'a> = BTreeMap<&'a str, Reach>;
 
 /// The recent ping loss to one peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -42,196 +48,237 @@ impl Reach {
     /// Returns this report without the lost pings and blocked UDP paths to the peers that `is_explained`
     /// selects by name.
     pub(super) fn without_udp_to(&self, is_explained: impl Fn(&str) -> bool) -> Self {
-        let mut rest = self.clone();
-        rest.losses.retain(|to, _| !is_explained(to));
-        rest.blocked.retain(|path| path.over != Over::Udp || !is_explained(&path.to));
-        rest
+        let mut remaining = self.clone();
+        remaining.losses.retain(|peer, _| !is_explained(peer));
+        remaining.blocked.retain(|path| path.over != Over::Udp || !is_explained(&path.to));
+        remaining
+    }
+
+    fn loss_to(&self, peer: &str) -> Loss {
+        self.losses.get(peer).copied().unwrap_or_default()
     }
 }
 
-/// The details of a blocked network path between two nodes.
-#[derive(Default)]
-struct Pair {
-    over: BTreeSet<Over>,
-    /// Whether each direction is blocked. Index 0 is from the first node to the second, and index 1 is the
-    /// reverse.
-    directions: [bool; 2],
+/// Finds packet loss and blocked network paths in the nodes' reports. If one member has problems with several
+/// peers, a single finding blames that member. The peers are then not reported separately.
+pub(super) fn findings(reports: &ReachByNode<'_>) -> Vec<Located> {
+    let mut findings = loss_findings(reports);
+    let lossy_members: BTreeSet<_> = findings.iter().map(|located| located.node.clone()).collect();
+    let is_network_lossy = lossy_members.len() > 2 && lossy_members.len() * 2 > reports.len();
+    if is_network_lossy {
+        return vec![describe_lossy_network(&findings, reports.len())];
+    }
+
+    // Each round blames one node for all of its blocked paths, until no path is left.
+    let mut paths = blocked_paths(reports, &lossy_members);
+    while let Some(culprit) = most_blocked_node(&paths) {
+        let culprit_paths: Vec<_> =
+            paths.extract_if(.., |path| path.sender == culprit || path.receiver == culprit).collect();
+        findings.push(describe_blocked_node(culprit, &culprit_paths, reports.len()));
+    }
+    findings
+}
+
+/// Returns a finding for each member that is losing packets.
+fn loss_findings(reports: &ReachByNode<'_>) -> Vec<Located> {
+    let reporters: Vec<_> = reports.keys().copied().collect();
+    if let [first, second] = reporters[..] {
+        return Vec::from_iter(loss_between_two_nodes(first, second, reports));
+    }
+
+    // The report of a lossy member often arrives too late, so every member that answers some pings is a
+    // candidate. A member that neither reports nor answers has a finding of its own.
+    let mut candidates = BTreeSet::from_iter(reporters);
+    for (name, loss) in reports.values().flat_map(|reach| &reach.losses) {
+        if loss.missed < MIN_MISSED_PINGS {
+            candidates.insert(name);
+        }
+    }
+    candidates.into_iter().filter_map(|member| loss_of_member(member, reports)).collect()
+}
+
+/// Blames both nodes for the loss between them, because no third report shows which is at fault.
+fn loss_between_two_nodes(first: &str, second: &str, reports: &ReachByNode<'_>) -> Option<Located> {
+    let share = f32::max(reports[first].loss_to(second).share, reports[second].loss_to(first).share);
+    let is_lossy = share >= MIN_LOSS_OF_TWO_NODES;
+    let is_blocked = reports.values().any(|reach| !reach.blocked.is_empty());
+    if !is_lossy || is_blocked {
+        return None;
+    }
+
+    let text = format!("{first} and {second} lose {:.0} % of their pings", share * 100.0);
+    let both = [first, second];
+    Some(finding(Kind::Loss, text).blaming(&both).reported_by(&both).located_at(first))
+}
+
+/// Returns a finding if most of the member's peers report lost pings to the member.
+fn loss_of_member(member: &str, reports: &ReachByNode<'_>) -> Option<Located> {
+    let peers = reports.iter().filter(|(name, reach)| **name != member && !reach.has_fallen_back);
+    let peer_count = peers.clone().count();
+    let (reporters, losses): (Vec<&str>, Vec<Loss>) = peers
+        .map(|(name, reach)| (*name, reach.loss_to(member)))
+        .filter(|(_, loss)| loss.share > 0.0)
+        .unzip();
+
+    let reporter_count = reporters.len();
+    let mean_share = losses.iter().map(|loss| loss.share).sum::<f32>() / peer_count as f32;
+    let answers_no_peer = reporter_count == peer_count && losses.iter().all(|loss| loss.missed > 0);
+    let is_reported_by_majority = reporter_count * 2 > peer_count;
+
+    let finding = if answers_no_peer && peer_count > 2 {
+        let are_peers_tcp_only = reports.iter().all(|(name, reach)| *name == member || reach.tcp_only);
+        let protocol = if are_peers_tcp_only { "TCP" } else { "UDP" };
+        let text = format!("{member} answers no {protocol} pings from any of its {peer_count} peers");
+        finding(Kind::Reach, text)
+    } else if is_reported_by_majority && mean_share >= MIN_LOSS {
+        let percent = mean_share * 100.0;
+        let text = format!(
+            "{member} loses {percent:.0} % of pings, as reported by {reporter_count} of {peer_count} peers"
+        );
+        finding(Kind::Loss, text)
+    } else {
+        return None;
+    };
+    Some(finding.blaming(&[member]).reported_by(&reporters).located_at(member))
+}
+
+/// Returns one finding without a culprit, which replaces the findings about the individual members.
+fn describe_lossy_network(member_findings: &[Located], node_count: usize) -> Located {
+    let is_total_loss = member_findings.iter().all(|located| located.finding.about == Kind::Reach);
+    let (kind, symptom) =
+        if is_total_loss { (Kind::Reach, "drops all pings") } else { (Kind::Loss, "loses pings") };
+
+    let names: Vec<_> = member_findings.iter().map(|located| located.node.as_str()).collect();
+    let text = format!("The network {symptom} to {} of {node_count} members", names.len());
+    finding(kind, text).blaming(&[]).involving(&names).reported_by(&names).located_at(names[0])
+}
+
+/// A blocked path with both of its ends. The sender has reported it.
+struct BlockedPath<'a> {
+    sender: &'a str,
+    receiver: &'a str,
+    protocol: Over,
     seconds: u64,
 }
 
-/// Finds packet loss and blocked network paths in the nodes' reports. `nodes` maps each node's name to its
-/// report. If one member has problems with several peers, a single finding blames that member. The peers are
-/// then not reported separately.
-pub(super) fn unreached(nodes: &BTreeMap<&str, &Reach>) -> Vec<Located> {
-    let mut found = lossy(nodes);
-    let lossy: BTreeSet<_> = found.iter().map(|(name, _)| name.clone()).collect();
-    if lossy.len() > 2 && lossy.len() * 2 > nodes.len() {
-        return vec![lossy_network(&found, nodes.len())];
-    }
-    let mut pairs: BTreeMap<(&str, &str), Pair> = BTreeMap::new();
-    for (from, path) in nodes.iter().flat_map(|(from, reach)| reach.blocked.iter().map(|path| (*from, path)))
-    {
-        if lossy.contains(from) || lossy.contains(&path.to) {
-            continue;
-        }
-        let (ends, direction) =
-            if from < &*path.to { ((from, &*path.to), 0) } else { ((&*path.to, from), 1) };
-        let pair = pairs.entry(ends).or_default();
-        pair.over.insert(path.over);
-        pair.directions[direction] = true;
-        pair.seconds = pair.seconds.max(path.seconds);
-    }
-    while let Some(culprit) = most_blocked(&pairs) {
-        let (own, rest) =
-            pairs.into_iter().partition(|((one, other), _)| culprit == *one || culprit == *other);
-        pairs = rest;
-        found.push(blocked(culprit, &own, nodes.len()));
-    }
-    found
-}
-
-/// Returns one finding without a culprit in place of the findings about most members.
-fn lossy_network(members: &[Located], nodes: usize) -> Located {
-    let names: Vec<_> = members.iter().map(|(name, _)| name.as_str()).collect();
-    let (kind, what) = match members.iter().all(|(_, found)| found.about == Kind::Reach) {
-        true => (Kind::Reach, "drops all pings"),
-        false => (Kind::Loss, "loses pings"),
-    };
-    let text = format!("The network {what} to {} of {nodes} members", names.len());
-    (members[0].0.clone(), finding(kind, text).blaming(&[]).involving(&names).reported_by(&names))
-}
-
-/// Returns the node that is involved in the most blocked paths. In a tie, prefers a node whose outgoing
-/// traffic is blocked.
-fn most_blocked<'a>(pairs: &BTreeMap<(&'a str, &'a str), Pair>) -> Option<&'a str> {
-    let mut counts: BTreeMap<&str, (usize, bool)> = BTreeMap::new();
-    for ((one, other), pair) in pairs {
-        for (name, cannot_reach) in [(*one, pair.directions[0]), (*other, pair.directions[1])] {
-            let (paths, blocked) = counts.entry(name).or_default();
-            *paths += 1;
-            *blocked |= cannot_reach;
+/// Returns the blocked paths in all reports, except the paths from and to lossy members.
+fn blocked_paths<'a>(reports: &'a ReachByNode<'_>, lossy_members: &BTreeSet<String>) -> Vec<BlockedPath<'a>> {
+    let mut paths = Vec::new();
+    for (&sender, reach) in reports {
+        for Blocked { to: receiver, over, seconds } in &reach.blocked {
+            if !lossy_members.contains(sender) && !lossy_members.contains(receiver) {
+                paths.push(BlockedPath { sender, receiver, protocol: *over, seconds: *seconds });
+            }
         }
     }
-    counts.into_iter().rev().max_by_key(|(_, count)| *count).map(|(name, _)| name)
+    paths
 }
 
-fn blocked(culprit: &str, pairs: &BTreeMap<(&str, &str), Pair>, nodes: usize) -> Located {
-    let (mut others, mut over, mut directions, mut seconds) = (Vec::new(), BTreeSet::new(), [false; 2], 0);
-    let mut reporters = BTreeSet::new();
-    for ((one, other), pair) in pairs {
-        let ends = [*one, *other].into_iter().zip(pair.directions);
-        reporters.extend(ends.filter_map(|(end, is_blocked)| is_blocked.then_some(end)));
-        let is_first = culprit == *one;
-        others.push(if is_first { *other } else { *one });
-        over.extend(pair.over.iter().copied());
-        let [there, back] = if is_first { pair.directions } else { [pair.directions[1], pair.directions[0]] };
-        directions = [directions[0] || there, directions[1] || back];
-        seconds = seconds.max(pair.seconds);
+/// Returns the node that has blocked paths to or from the most peers. In a tie, prefers a node whose outgoing
+/// traffic is blocked, and then the first name.
+fn most_blocked_node<'a>(paths: &[BlockedPath<'a>]) -> Option<&'a str> {
+    let mut blocked_peers = BTreeMap::<&str, BTreeSet<&str>>::new();
+    for path in paths {
+        blocked_peers.entry(path.sender).or_default().insert(path.receiver);
+        blocked_peers.entry(path.receiver).or_default().insert(path.sender);
     }
-    let names = list_names(&others);
-    let what = match (directions, others.len()) {
-        ([_, false], _) => format!("cannot reach {names}"),
-        ([false, true], _) => format!("cannot be reached by {names}"),
-        ([true, true], 1) => format!("and {names} cannot reach each other"),
-        ([true, true], _) => format!("cannot reach or be reached by {names}"),
-    };
-    let over = match (over.contains(&Over::Tcp), over.contains(&Over::Udp)) {
-        (true, true) => "TCP and UDP",
-        (true, false) => "TCP",
-        _ => "UDP",
-    };
-    let rest = match nodes.saturating_sub(others.len() + 1) {
-        0 => String::new(),
-        rest => format!("; the other {rest} report no such problem"),
-    };
+
+    let senders: BTreeSet<_> = paths.iter().map(|path| path.sender).collect();
+    let (name, _) = blocked_peers
+        .into_iter()
+        .max_by_key(|(name, peers)| (peers.len(), senders.contains(name), Reverse(*name)))?;
+    Some(name)
+}
+
+/// Describes blocked paths that all start or end at `culprit`.
+fn describe_blocked_node(culprit: &str, paths: &[BlockedPath<'_>], node_count: usize) -> Located {
+    let mut peers = Vec::new();
+    let mut reporters = Vec::new();
+    for path in paths {
+        peers.push(if path.sender == culprit { path.receiver } else { path.sender });
+        reporters.push(path.sender);
+    }
+    for names in [&mut peers, &mut reporters] {
+        names.sort_unstable();
+        names.dedup();
+    }
+
+    let symptom = describe_directions(culprit, &peers, paths);
+    let mut text = format!("{culprit} {symptom} over {}", describe_protocols(paths));
+    let unaffected_count = node_count.saturating_sub(peers.len() + 1);
+    if unaffected_count > 0 {
+        text = format!("{text}; the other {unaffected_count} report no such problem");
+    }
+
     // If only one path is blocked, either end may be at fault.
-    let culprits = if let [other] = others[..] { vec![culprit, other] } else { vec![culprit] };
-    let found = finding(Kind::Reach, format!("{culprit} {what} over {over}{rest}"))
+    let culprits = if let [peer] = peers[..] { vec![culprit, peer] } else { vec![culprit] };
+    let seconds = paths.iter().map(|path| path.seconds).max().unwrap_or_default();
+    finding(Kind::Reach, text)
         .blaming(&culprits)
-        .involving(&others)
-        .reported_by(&Vec::from_iter(reporters))
-        .with_age(Duration::from_secs(seconds));
-    (culprit.to_owned(), found)
+        .involving(&peers)
+        .reported_by(&reporters)
+        .with_age(Duration::from_secs(seconds))
+        .located_at(culprit)
 }
 
-/// Finds the members that are losing packets. A member is included if most of its peers report lost pings to
-/// that member.
-fn lossy(nodes: &BTreeMap<&str, &Reach>) -> Vec<Located> {
-    let loss = |by: &str, of: &str| {
-        nodes.get(by).and_then(|reach| reach.losses.get(of)).copied().unwrap_or_default()
-    };
-    if let [one, other] = nodes.keys().copied().collect::<Vec<_>>()[..] {
-        let share = loss(one, other).share.max(loss(other, one).share);
-        let is_blocked = nodes.values().any(|reach| !reach.blocked.is_empty());
-        let text = format!("{one} and {other} lose {:.0} % of their pings", share * 100.0);
-        return (share >= 2.0 * MIN_LOSS && !is_blocked)
-            .then(|| {
-                (one.to_owned(), finding(Kind::Loss, text).blaming(&[one, other]).reported_by(&[one, other]))
-            })
-            .into_iter()
-            .collect();
+fn describe_directions(culprit: &str, peers: &[&str], paths: &[BlockedPath<'_>]) -> String {
+    let is_outgoing_blocked = paths.iter().any(|path| path.sender == culprit);
+    let is_incoming_blocked = paths.iter().any(|path| path.sender != culprit);
+    let names = list_names(peers);
+
+    if !is_incoming_blocked {
+        format!("cannot reach {names}")
+    } else if !is_outgoing_blocked {
+        format!("cannot be reached by {names}")
+    } else if peers.len() == 1 {
+        format!("and {names} cannot reach each other")
+    } else {
+        format!("cannot reach or be reached by {names}")
     }
-    // The report of a lossy member often arrives too late, so every member that answers some pings is a
-    // candidate. A member that neither reports nor answers has a finding of its own.
-    let losses = nodes.values().flat_map(|reach| &reach.losses);
-    let answering = losses.filter(|(_, loss)| loss.missed < MIN_MISSED_PINGS).map(|(name, _)| name.as_str());
-    let members: BTreeSet<_> = nodes.keys().copied().chain(answering).collect();
-    let found = members.iter().filter_map(|member| {
-        let observers = nodes.iter().filter(|(by, reach)| *by != member && !reach.has_fallen_back);
-        let others = observers.clone().count();
-        let peers = observers.map(|(by, _)| (*by, loss(by, member)));
-        let (reporters, by): (Vec<_>, Vec<_>) = peers.filter(|(_, loss)| loss.share > 0.0).unzip();
-        let share = by.iter().map(|loss| loss.share).sum::<f32>() / others as f32;
-        let (kind, text) = if by.len() == others && by.iter().all(|loss| loss.missed > 0) && others > 2 {
-            let is_tcp = nodes.iter().all(|(by, reach)| by == member || reach.tcp_only);
-            let protocol = if is_tcp { "TCP" } else { "UDP" };
-            (Kind::Reach, format!("answers no {protocol} pings from any of its {others} peers"))
-        } else if by.len() * 2 > others && share >= MIN_LOSS {
-            (
-                Kind::Loss,
-                format!(
-                    "loses {:.0} % of pings, as reported by {} of {others} peers",
-                    share * 100.0,
-                    by.len()
-                ),
-            )
-        } else {
-            return None;
-        };
-        let found = finding(kind, format!("{member} {text}")).blaming(&[member]).reported_by(&reporters);
-        Some(((*member).to_owned(), found))
-    });
-    found.collect()
+}
+
+fn describe_protocols(paths: &[BlockedPath<'_>]) -> &'static str {
+    if paths.iter().all(|path| path.protocol == Over::Udp) {
+        "UDP"
+    } else if paths.iter().all(|path| path.protocol == Over::Tcp) {
+        "TCP"
+    } else {
+        "TCP and UDP"
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Returns the findings for a test cluster of `nodes` nodes. `loss` gives the ping loss on each network
-    /// path. `blocked` lists the blocked paths.
-    fn found(
-        nodes: usize,
-        loss: impl Fn(usize, usize) -> f32,
-        blocked: &[(usize, usize, Over)],
-    ) -> Vec<String> {
-        let names: Vec<_> = (1..=nodes).map(|n| format!("n{n}")).collect();
-        let reach = |by: usize| {
-            let losses = (1..=nodes).filter(|of| *of != by && loss(by, *of) > 0.0).map(|of| {
-                let share = loss(by, of);
-                (format!("n{of}"), Loss { share, missed: u32::from(share >= 1.0) })
-            });
-            let blocked = blocked.iter().filter(|(from, _, _)| *from == by);
-            let blocked =
-                blocked.map(|(_, to, over)| Blocked { to: format!("n{to}"), over: *over, seconds: 40 });
-            Reach { losses: losses.collect(), blocked: blocked.collect(), ..Reach::default() }
-        };
-        let all: Vec<Reach> = (1..=nodes).map(reach).collect();
-        let nodes = names.iter().map(String::as_str).zip(&all).collect();
-        unreached(&nodes)
-            .into_iter()
-            .map(|(_, found)| format!("{} {}", serde_json::json!(found.about).as_str().unwrap(), found.text))
-            .collect()
+    /// The numbers of the sender and the receiver of a blocked path, and its protocol.
+    type TestPath = (usize, usize, Over);
+
+    /// Returns the kind and the text of each finding in a cluster of the nodes `n1`, `n2` and so on. `loss`
+    /// gives the share of lost pings from one node to another.
+    fn found(node_count: usize, loss: impl Fn(usize, usize) -> f32, blocked: &[TestPath]) -> Vec<String> {
+        let names: Vec<_> = (1..=node_count).map(|number| format!("n{number}")).collect();
+        let mut reports = ReachByNode::new();
+        for (sender, name) in (1..).zip(&names) {
+            let mut reach = Reach::default();
+            for (receiver, peer) in (1..).zip(&names) {
+                let share = loss(sender, receiver);
+                if receiver != sender && share > 0.0 {
+                    reach.losses.insert(peer.clone(), Loss { share, missed: u32::from(share >= 1.0) });
+                }
+            }
+            for &(_, receiver, over) in blocked.iter().filter(|(from, _, _)| *from == sender) {
+                reach.blocked.push(Blocked { to: format!("n{receiver}"), over, seconds: 40 });
+            }
+            reports.insert(name, reach);
+        }
+
+        findings(&reports).iter().map(kind_and_text).collect()
+    }
+
+    fn kind_and_text(Located { finding, .. }: &Located) -> String {
+        let kind = serde_json::json!(finding.about);
+        format!("{} {}", kind.as_str().unwrap(), finding.text)
     }
 
     #[test]
@@ -286,8 +333,8 @@ mod tests {
     fn lossy_member_is_reported_without_its_own_report() {
         let losses = [("n4".to_owned(), Loss { share: 0.2, missed: 0 })].into();
         let reach = Reach { losses, ..Reach::default() };
-        let found = unreached(&["n1", "n2", "n3"].map(|name| (name, &reach)).into());
-        let texts: Vec<_> = found.iter().map(|(_, found)| found.text.as_str()).collect();
+        let found = findings(&["n1", "n2", "n3"].map(|name| (name, reach.clone())).into());
+        let texts: Vec<_> = found.iter().map(|located| located.finding.text.as_str()).collect();
         assert_eq!(texts, ["n4 loses 20 % of pings, as reported by 3 of 3 peers"]);
     }
 

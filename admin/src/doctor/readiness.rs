@@ -1,7 +1,8 @@
 //! Findings and hints about members whose readiness probe fails.
 //!
 //! Every deploy has unready replicas, so such a replica is only a hint at first. It becomes a finding if it stays
-//! unready, or if no replica is ready, unless all of them are starting or stopping. The time limits are those of the alerts.
+//! unready, or if no replica is ready, unless all of them are starting or stopping. The Prometheus alerts use the
+//! same time limits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,8 +10,9 @@ use std::time::Duration;
 use actix_memberlist::internal::DRAIN_TAG;
 use actix_memberlist::{Member, Readiness, View};
 
-use super::causes::{Located, blamed};
-use super::finding::{Finding, Kind, MAX_NAMES, finding, list_names};
+use super::ReportsByName;
+use super::causes::blamed;
+use super::finding::{Finding, Kind, Located, MAX_NAMES, finding, list_names};
 use crate::probe::{DRAINED, ProbeReport};
 use crate::reports::Report;
 
@@ -21,80 +23,76 @@ const MAX_UNREADY: Duration = Duration::from_secs(600);
 const MAX_DRAINED: Duration = Duration::from_secs(3600);
 
 /// The critical findings that explain why their reporters are unready.
-const CUT_OFF: [Kind; 2] = [Kind::Join, Kind::Alone];
+const CUT_OFF_KINDS: [Kind; 2] = [Kind::Join, Kind::Alone];
 
 /// The findings that explain why a readiness check of their culprits fails.
-const FAILED_CHECKS: [Kind; 2] = [Kind::MapUnsynced, Kind::UnreadableStates];
+const FAILED_CHECK_KINDS: [Kind; 2] = [Kind::MapUnsynced, Kind::UnreadableStates];
 
-/// Returns what is known about a member that reports no probe, because it is older or has no admin routes.
-fn infer_probe(member: &Member, report: Option<&Report>) -> ProbeReport {
-    let drained = member.tags().contains_key(DRAIN_TAG).then(|| DRAINED.to_owned());
-    ProbeReport { unready: drained.or_else(|| report?.no_work.clone()), ..ProbeReport::default() }
-}
-
-struct Unready<'v> {
+struct UnreadyMember<'v> {
     name: &'v str,
-    why: String,
+    reason: String,
+    /// How long the member has been unready, if it reports that.
     seconds: Option<u64>,
     is_starting: bool,
 }
 
-impl Unready<'_> {
-    fn is_expected(&self) -> bool {
-        self.is_starting || self.why == Readiness::ShuttingDown.to_string()
+impl UnreadyMember<'_> {
+    fn is_starting_or_stopping(&self) -> bool {
+        self.is_starting || self.reason == Readiness::ShuttingDown.to_string()
     }
 
     fn is_overdue(&self) -> bool {
-        let limit = if self.why == DRAINED { MAX_DRAINED } else { MAX_UNREADY };
-        self.seconds >= Some(limit.as_secs())
+        let limit = if self.reason == DRAINED { MAX_DRAINED } else { MAX_UNREADY };
+        self.seconds.is_some_and(|seconds| seconds >= limit.as_secs())
     }
 
     fn describe(&self) -> Located {
-        let kind = if self.why == DRAINED { Kind::Drained } else { Kind::Unready };
+        let kind = if self.reason == DRAINED { Kind::Drained } else { Kind::Unready };
         let state = if self.is_starting { "starting" } else { "not ready" };
-        let found = finding(kind, format!("{state} ({})", self.why));
-        (self.name.to_owned(), Finding { seconds: self.seconds, ..found })
+        let text = format!("{state} ({})", self.reason);
+        Finding { seconds: self.seconds, ..finding(kind, text) }.located_at(self.name)
     }
 }
 
-/// Adds the unready members to `found` or to `hints`, unless a finding already has the cause.
-pub(super) fn add(
+/// Adds the unready members to `findings` or to `hints`, unless a finding already has the cause.
+pub(super) fn add_unready_members(
     view: &View,
-    known: &BTreeMap<&str, &Report>,
-    found: &mut Vec<Located>,
+    reports: &ReportsByName<'_>,
+    findings: &mut Vec<Located>,
     hints: &mut Vec<Located>,
 ) {
-    let mut unready = unready_members(view, known);
+    let mut unready = unready_members(view, reports);
+    let cut_off = cut_off_members(findings);
+
     let is_none_ready = unready.len() == view.alive_count();
-    let causes = found.iter().filter(|(_, finding)| CUT_OFF.contains(&finding.about));
-    let cut_off: BTreeSet<_> =
-        causes.flat_map(|(at, finding)| finding.involves.iter().chain([at])).cloned().collect();
-    if is_none_ready && unready.iter().any(|member| !cut_off.contains(member.name) && !member.is_expected()) {
-        found.push((view.local().name().to_owned(), none_ready(&unready)));
+    let are_all_explained =
+        unready.iter().all(|member| cut_off.contains(member.name) || member.is_starting_or_stopping());
+    if is_none_ready && !are_all_explained {
+        findings.push(describe_no_ready_replica(&unready).located_at(view.local().name()));
         return;
     }
 
     unready.retain(|member| !cut_off.contains(member.name));
-    let explained = blamed(found, &FAILED_CHECKS);
+    let with_failed_check = blamed(findings, &FAILED_CHECK_KINDS);
     for member in unready {
-        if member.is_overdue() && !explained.contains(member.name) {
-            found.push(member.describe());
+        if member.is_overdue() && !with_failed_check.contains(member.name) {
+            findings.push(member.describe());
         } else {
             hints.push(member.describe());
         }
     }
 }
 
-fn unready_members<'v>(view: &'v View, known: &BTreeMap<&str, &Report>) -> Vec<Unready<'v>> {
+/// Returns the live members whose probe fails, sorted by name.
+fn unready_members<'v>(view: &'v View, reports: &ReportsByName<'_>) -> Vec<UnreadyMember<'v>> {
     let mut unready = Vec::new();
     for member in view.alive() {
-        let report = known.get(member.name()).copied();
-        let probe = report.and_then(|report| report.probe.clone());
-        let probe = probe.unwrap_or_else(|| infer_probe(member, report));
-        if let Some(why) = probe.unready {
-            unready.push(Unready {
+        let report = reports.get(member.name()).copied();
+        let probe = probe_of(member, report);
+        if let Some(reason) = probe.unready {
+            unready.push(UnreadyMember {
                 name: member.name(),
-                why,
+                reason,
                 seconds: probe.seconds,
                 is_starting: probe.is_starting,
             });
@@ -105,13 +103,43 @@ fn unready_members<'v>(view: &'v View, known: &BTreeMap<&str, &Report>) -> Vec<U
     unready
 }
 
-fn none_ready(unready: &[Unready<'_>]) -> Finding {
-    let mut by_reason = BTreeMap::<_, Vec<_>>::new();
-    for member in unready {
-        by_reason.entry(&member.why).or_default().push(member.name);
+/// Returns the result of a member's probe. The result is inferred if the member reports none, because it runs an
+/// older version or has no admin routes.
+fn probe_of(member: &Member, report: Option<&Report>) -> ProbeReport {
+    if let Some(Report { probe: Some(probe), .. }) = report {
+        return probe.clone();
     }
-    let reasons = by_reason.iter().map(|(why, names)| format!("{} ({why})", list_names(names)));
-    let reasons: Vec<_> = reasons.take(MAX_NAMES).collect();
+
+    let reason = if member.tags().contains_key(DRAIN_TAG) {
+        Some(DRAINED.to_owned())
+    } else {
+        report.and_then(|report| report.no_work.clone())
+    };
+    ProbeReport { unready: reason, ..ProbeReport::default() }
+}
+
+/// Returns the members that are isolated or cannot join, according to the findings.
+fn cut_off_members(findings: &[Located]) -> BTreeSet<String> {
+    let mut members = BTreeSet::new();
+    for Located { node, finding } in findings {
+        if CUT_OFF_KINDS.contains(&finding.about) {
+            members.insert(node.clone());
+            members.extend(finding.involves.iter().cloned());
+        }
+    }
+    members
+}
+
+fn describe_no_ready_replica(unready: &[UnreadyMember<'_>]) -> Finding {
+    let mut names_by_reason = BTreeMap::<_, Vec<_>>::new();
+    for member in unready {
+        names_by_reason.entry(&member.reason).or_default().push(member.name);
+    }
+    let reasons: Vec<_> = names_by_reason
+        .iter()
+        .take(MAX_NAMES)
+        .map(|(reason, names)| format!("{} ({reason})", list_names(names)))
+        .collect();
 
     let names: Vec<_> = unready.iter().map(|member| member.name).collect();
     let seconds = unready.iter().filter_map(|member| member.seconds).min();

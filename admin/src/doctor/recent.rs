@@ -55,105 +55,125 @@ impl Counters {
     }
 }
 
+/// The values of the counters at one time.
+#[derive(Debug)]
+struct Sample {
+    taken_at: Instant,
+    counters: Counters,
+}
+
+impl Sample {
+    fn is_recent(&self, now: Instant) -> bool {
+        now.saturating_duration_since(self.taken_at) < RECENT_WINDOW
+    }
+}
+
+/// A recent pause of the process.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Pause {
+    pub(super) duration: Duration,
+    pub(super) time_since_end: Duration,
+}
+
 /// The recent history of a node's counters, network paths and pauses.
 #[derive(Debug, Default)]
 pub(crate) struct Recent {
     /// The counter values recorded by previous checks, oldest first. Of the samples older than
-    /// [`RECENT_WINDOW`], only the newest is kept.
-    samples: VecDeque<(Instant, Counters)>,
+    /// [`RECENT_WINDOW`], only the newest is kept, as the baseline.
+    samples: VecDeque<Sample>,
     /// The value of the `file_saves` counter at the time of the last failure to read or write the rejoin
     /// file.
-    failed_at: Option<u64>,
-    /// The time of the last tick.
-    ticked: Option<Instant>,
-    /// The time of the last timer tick that triggered the node's periodic self-check.
-    checked: Option<Instant>,
+    saves_at_last_failure: Option<u64>,
+    last_tick: Option<Instant>,
+    /// The time of the last tick that triggered the node's periodic self-check.
+    last_check: Option<Instant>,
     /// The duration and end time of the last pause of the process.
     last_pause: Option<(Duration, Instant)>,
     /// When a peer last answered a ping.
-    answered: Option<Instant>,
+    last_answer: Option<Instant>,
     /// The last time at which the node was isolated.
-    isolated: Option<Instant>,
-    pub(crate) paths: Paths,
-    pub(crate) pings: Pings,
+    last_isolation: Option<Instant>,
+    pub(super) paths: Paths,
+    pub(super) pings: Pings,
 }
 
 impl Recent {
     /// Records a timer tick. If the previous tick was too long ago, also records a process pause. Returns
     /// whether the node's periodic self-check is due.
-    pub(crate) fn tick(&mut self, now: Instant) -> bool {
-        let gap = self.ticked.replace(now).map(|last| now.saturating_duration_since(last));
-        if let Some(gap) = gap.filter(|gap| *gap > PAUSE_THRESHOLD) {
-            self.last_pause = Some((gap, now));
+    pub(super) fn tick(&mut self, now: Instant) -> bool {
+        if let Some(last_tick) = self.last_tick {
+            let gap = now.saturating_duration_since(last_tick);
+            if gap > PAUSE_THRESHOLD {
+                self.last_pause = Some((gap, now));
+            }
         }
-        let is_time = self.checked.is_none_or(|last| now.saturating_duration_since(last) >= CHECK_INTERVAL);
-        if is_time {
-            self.checked = Some(now);
+        self.last_tick = Some(now);
+
+        let is_check_due =
+            self.last_check.is_none_or(|last| now.saturating_duration_since(last) >= CHECK_INTERVAL);
+        if is_check_due {
+            self.last_check = Some(now);
         }
-        is_time
+        is_check_due
     }
 
-    /// Returns two durations: the length of the last process pause, and the time since that pause ended.
-    /// Returns `None` if there was no recent pause.
-    pub(crate) fn last_pause(&self, now: Instant) -> Option<(Duration, Duration)> {
-        let (span, end) = self.last_pause?;
-        let ago = now.saturating_duration_since(end);
-        (ago < RECOVERY_TIME).then_some((span, ago))
+    /// Returns the last pause of the process, unless the node has had time to recover from it.
+    pub(super) fn last_pause(&self, now: Instant) -> Option<Pause> {
+        let (duration, end) = self.last_pause?;
+        let time_since_end = now.saturating_duration_since(end);
+        (time_since_end < RECOVERY_TIME).then_some(Pause { duration, time_since_end })
     }
 
     /// Records that the node is isolated.
-    pub(crate) fn note_isolation(&mut self, now: Instant) {
-        self.isolated = Some(now);
+    pub(super) fn record_isolation(&mut self, now: Instant) {
+        self.last_isolation = Some(now);
     }
 
     /// Returns whether the node is isolated, or was so recently that its health score is still poor.
-    pub(crate) fn is_recovering(&self, now: Instant) -> bool {
-        self.isolated.is_some_and(|last| now.saturating_duration_since(last) < RECOVERY_TIME)
+    pub(super) fn is_recovering(&self, now: Instant) -> bool {
+        self.last_isolation.is_some_and(|last| now.saturating_duration_since(last) < RECOVERY_TIME)
     }
 
     /// Records that a peer answered a ping.
-    pub(crate) fn answered(&mut self, now: Instant) {
-        self.answered = Some(now);
+    pub(super) fn record_answer(&mut self, now: Instant) {
+        self.last_answer = Some(now);
     }
 
     /// Returns the time since a peer last answered, or `None` if no peer ever has.
-    pub(crate) fn silence(&self, now: Instant) -> Option<Duration> {
-        self.answered.map(|last| now.saturating_duration_since(last))
+    pub(super) fn time_since_last_answer(&self, now: Instant) -> Option<Duration> {
+        self.last_answer.map(|last| now.saturating_duration_since(last))
     }
 
-    /// Records the current counters.
-    pub(crate) fn note(&mut self, at: Instant, counters: Counters) {
-        let before = self.samples.back().map(|(_, before)| *before).unwrap_or_default();
-        if counters.file_failures > before.file_failures {
-            self.failed_at = Some(counters.file_saves);
+    pub(super) fn record_counters(&mut self, now: Instant, counters: Counters) {
+        let previous_failures = self.samples.back().map_or(0, |sample| sample.counters.file_failures);
+        if counters.file_failures > previous_failures {
+            self.saves_at_last_failure = Some(counters.file_saves);
         }
-        self.samples.push_back((at, counters));
-        while self
-            .samples
-            .get(1)
-            .is_some_and(|(next, _)| at.saturating_duration_since(*next) >= RECENT_WINDOW)
-        {
+
+        self.samples.push_back(Sample { taken_at: now, counters });
+        // The oldest sample is no longer needed once the second oldest can serve as the baseline.
+        while self.samples.get(1).is_some_and(|second_oldest| !second_oldest.is_recent(now)) {
             self.samples.pop_front();
         }
     }
 
     /// Returns how much each counter has increased recently. Rejoin file failures are an exception: they are
     /// reported until the file is next written successfully.
-    pub(crate) fn increase(&self) -> Counters {
-        let Some((_, last)) = self.samples.back() else { return Counters::default() };
-        // Until a check is old enough to serve as the baseline, all events count as recent.
-        let is_old = |(at, _): &&(Instant, Counters)| {
-            self.samples.back().is_some_and(|(last, _)| last.saturating_duration_since(*at) >= RECENT_WINDOW)
-        };
-        let first = self.samples.front().filter(is_old).map(|(_, first)| *first).unwrap_or_default();
-        let has_failed = self.failed_at == Some(last.file_saves);
+    pub(super) fn increase(&self) -> Counters {
+        let Some(newest) = self.samples.back() else { return Counters::default() };
+        let oldest = &self.samples[0];
+        // Until a sample is old enough to serve as the baseline, all events count as recent.
+        let baseline = if oldest.is_recent(newest.taken_at) { Counters::default() } else { oldest.counters };
+
+        let current = newest.counters;
+        let is_file_failing = self.saves_at_last_failure == Some(current.file_saves);
         Counters {
-            udp_lost: last.udp_lost - first.udp_lost,
-            panics: last.panics - first.panics,
-            file_failures: if has_failed { last.file_failures } else { 0 },
-            file_saves: last.file_saves,
-            unreadable_states: last.unreadable_states - first.unreadable_states,
-            erased_fields: last.erased_fields - first.erased_fields,
+            udp_lost: current.udp_lost - baseline.udp_lost,
+            panics: current.panics - baseline.panics,
+            file_failures: if is_file_failing { current.file_failures } else { 0 },
+            file_saves: current.file_saves,
+            unreadable_states: current.unreadable_states - baseline.unreadable_states,
+            erased_fields: current.erased_fields - baseline.erased_fields,
         }
     }
 }
@@ -164,9 +184,10 @@ mod tests {
 
     #[test]
     fn counters_stop_being_findings_a_minute_after_the_last_event() {
-        let (mut recent, start) = (Recent::default(), Instant::now());
+        let mut recent = Recent::default();
+        let start = Instant::now();
         let mut increase = |seconds: u64, udp_lost| {
-            recent.note(
+            recent.record_counters(
                 start + Duration::from_secs(seconds),
                 Counters { udp_lost, panics: 1, ..Counters::default() },
             );
@@ -182,10 +203,11 @@ mod tests {
 
     #[test]
     fn rejoin_file_failure_lasts_until_the_file_is_written_again() {
-        let (mut recent, start) = (Recent::default(), Instant::now());
+        let mut recent = Recent::default();
+        let start = Instant::now();
         let mut failures = |hours: u64, file_failures, file_saves| {
             let counters = Counters { file_failures, file_saves, ..Counters::default() };
-            recent.note(start + Duration::from_secs(3600 * hours), counters);
+            recent.record_counters(start + Duration::from_secs(3600 * hours), counters);
             recent.increase().file_failures
         };
         assert_eq!(
@@ -196,14 +218,17 @@ mod tests {
 
     #[test]
     fn checks_are_paced_and_a_pause_of_the_process_is_reported_for_45_seconds() {
-        let (mut recent, start, second) = (Recent::default(), Instant::now(), Duration::from_secs(1));
+        let mut recent = Recent::default();
+        let start = Instant::now();
+        let second = Duration::from_secs(1);
         assert_eq!(
             [0, 1, 9, 10, 11].map(|n| recent.tick(start + n * second)),
             [true, false, false, true, false]
         );
         recent.tick(start + 20 * second);
         recent.tick(start + 21 * second);
-        assert_eq!(recent.last_pause(start + 64 * second), Some((9 * second, 44 * second)));
+        let pause = Pause { duration: 9 * second, time_since_end: 44 * second };
+        assert_eq!(recent.last_pause(start + 64 * second), Some(pause));
         assert_eq!(recent.last_pause(start + 65 * second), None);
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use actix_memberlist::internal::JoinHealth;
@@ -17,81 +18,128 @@ const REFUSAL_WINDOW: Duration = Duration::from_secs(45);
 /// Maximum number of findings about refused peers.
 const MAX_REFUSED: usize = 10;
 
-/// Returns one finding for each peer that this node still refuses, or one finding if this node is the odd one.
-/// `refused` has the most frequently refused peer first.
+/// Returns one finding for each peer that this node still refuses. If this node's own settings are more likely to
+/// be wrong, returns a single finding about that instead. `refused` has the most frequently refused peer first.
 pub(super) fn findings(node: &Cluster, health: &JoinHealth, refused: &[RefusedPeer]) -> Vec<Finding> {
-    let view = &node.view();
-    let recent = refused.iter().filter(|peer| since(peer.last) < REFUSAL_WINDOW);
-    let recent: Vec<_> = recent.map(|peer| (peer, member(view, peer))).collect();
-    // A stream has no source port that identifies its sender, so datagrams from the same host take precedence.
-    let has_port = |host| recent.iter().any(|(peer, _)| peer.host == host && peer.port.is_some());
-    let current = recent.iter().filter(|(peer, member)| {
-        let has_returned = member
-            .is_some_and(|member| matches!(member.state, MemberState::Alive) && member.since >= peer.last);
-        // A dead member that is still running is refused because of its death, which has the better finding.
-        let is_dead = member.is_some_and(|member| member.state == MemberState::Dead);
-        let is_consequence = is_dead && peer.why == Refusal::Stranger.to_string();
-        !has_returned && !is_consequence && (peer.port.is_some() || !has_port(peer.host))
-    });
-    let mut seen = BTreeSet::new();
-    let found = current.map(|(peer, member)| (peer, describe(peer, *member, view.local())));
-    let found: Vec<_> = found.filter(|(_, finding)| seen.insert(finding.cause())).take(MAX_REFUSED).collect();
+    let described = describe_current_refusals(&node.view(), refused);
 
-    let mut mismatches = found.iter().filter(|(_, finding)| finding.about == Kind::Refused);
-    let names: Vec<_> =
-        mismatches.clone().flat_map(|(_, finding)| finding.culprits.iter().flatten()).cloned().collect();
-    match mismatches.next().and_then(|(peer, _)| joining::outvoted(node, health, &names, &peer.why)) {
-        Some(own_fault) => vec![own_fault],
-        None => found.into_iter().map(|(_, finding)| finding).collect(),
+    let mut mismatched_names = Vec::new();
+    let mut first_reason = None;
+    for (peer, finding) in &described {
+        if finding.about == Kind::Refused {
+            mismatched_names.extend(finding.culprits.iter().flatten().cloned());
+            first_reason.get_or_insert(&peer.why);
+        }
+    }
+    if let Some(reason) = first_reason
+        && let Some(own_fault) = joining::outvoted(node, health, &mismatched_names, reason)
+    {
+        return vec![own_fault];
+    }
+
+    described.into_iter().map(|(_, finding)| finding).collect()
+}
+
+/// Returns the peers that this node still refuses, each with its finding. No two findings have the same cause.
+fn describe_current_refusals<'a>(view: &View, refused: &'a [RefusedPeer]) -> Vec<(&'a RefusedPeer, Finding)> {
+    let recent: Vec<_> = refused.iter().filter(|peer| since(peer.last) < REFUSAL_WINDOW).collect();
+
+    let mut described = Vec::new();
+    let mut seen_causes = BTreeSet::new();
+    for &peer in &recent {
+        let member = identify_sender(view, peer);
+        let is_obsolete = member.is_some_and(|member| is_obsolete(peer, member));
+        if is_obsolete || is_stream_of_datagram_sender(peer, &recent) {
+            continue;
+        }
+
+        let finding = describe(peer, member, view.local());
+        let is_new_cause = seen_causes.insert(finding.cause());
+        if is_new_cause {
+            described.push((peer, finding));
+        }
+        if described.len() == MAX_REFUSED {
+            break;
+        }
+    }
+    described
+}
+
+/// Returns whether the member's current state makes a finding about its refusal unnecessary.
+fn is_obsolete(peer: &RefusedPeer, member: &Member) -> bool {
+    match member.state {
+        // The member has returned since the last refusal.
+        MemberState::Alive => member.since >= peer.last,
+        // A dead member that is still running is refused because of its death, which has the better finding.
+        MemberState::Dead => peer.why == Refusal::Stranger.to_string(),
+        _ => false,
     }
 }
 
-fn describe(peer: &RefusedPeer, member: Option<&Member>, local: &Member) -> Finding {
+/// A stream has no source port that identifies its sender, so datagrams from the same host take precedence.
+fn is_stream_of_datagram_sender(peer: &RefusedPeer, refused: &[&RefusedPeer]) -> bool {
+    peer.port.is_none() && refused.iter().any(|other| other.host == peer.host && other.port.is_some())
+}
+
+/// Describes a refused peer. `member` is the entry in the view that matches the peer, and `local` is this node.
+fn describe(peer: &RefusedPeer, member: Option<&Arc<Member>>, local: &Member) -> Finding {
     let host = peer.host.to_string();
     let addr = peer.port.map(|port| SocketAddr::new(peer.host, port));
-    let place = addr.map_or_else(|| host.clone(), |addr| addr.to_string());
-    let name = member.map(Member::name).or(peer.name.as_deref());
-    match name {
-        // Such a peer has its own name, but knows a second node under this node's name.
-        Some(name) if peer.is_name_taken && member.is_some_and(|member| Some(member.addr) == addr) => {
-            let (own, at) = (local.name(), local.addr);
-            let text = format!("{own} is the name of two nodes: one at {at}, and another that {name} knows");
-            finding(Kind::DuplicateName, text).blaming(&[own])
-        }
-        Some(name) if peer.is_name_taken => {
-            let holder = member.map(|member| format!(", at {}", member.addr)).unwrap_or_default();
-            let text =
-                format!("{name} is the name of two nodes: the member{holder}, and a refused node at {place}");
-            let advice = format!("Stop the node at {place}, or give it a unique name.");
-            finding(Kind::DuplicateName, text).blaming(&[name]).with_advice(advice)
-        }
-        Some(name) => {
-            let text = format!("{name} at {place} is refused: {}", peer.why);
-            finding(Kind::Refused, text).blaming(&[name]).involving(&[&host])
-        }
-        None => finding(Kind::Refused, format!("{place} is refused: {}", peer.why)).blaming(&[&host]),
+    let source = match addr {
+        Some(addr) => addr.to_string(),
+        None => host.clone(),
+    };
+
+    let member_name = member.map(|member| member.name());
+    let Some(name) = member_name.or(peer.name.as_deref()) else {
+        let text = format!("{source} is refused: {}", peer.why);
+        return finding(Kind::Refused, text).blaming(&[&host]);
+    };
+    if !peer.is_name_taken {
+        let text = format!("{name} at {source} is refused: {}", peer.why);
+        return finding(Kind::Refused, text).blaming(&[name]).involving(&[&host]);
     }
+
+    // If the peer is the member itself, it has its own name, but knows a second node under this node's name.
+    let is_member_itself = member.is_some_and(|member| Some(member.addr) == addr);
+    if is_member_itself {
+        let text = format!(
+            "{} is the name of two nodes: one at {}, and another that {name} knows",
+            local.name(),
+            local.addr
+        );
+        return finding(Kind::DuplicateName, text).blaming(&[local.name()]);
+    }
+
+    let member_location = member.map(|member| format!(", at {}", member.addr)).unwrap_or_default();
+    let text = format!(
+        "{name} is the name of two nodes: the member{member_location}, and a refused node at {source}"
+    );
+    let advice = format!("Stop the node at {source}, or give it a unique name.");
+    finding(Kind::DuplicateName, text).blaming(&[name]).with_advice(advice)
 }
 
 /// Returns the member that the refused traffic came from, if exactly one member can be the sender.
-fn member<'a>(view: &'a View, peer: &RefusedPeer) -> Option<&'a Member> {
+fn identify_sender<'a>(view: &'a View, peer: &RefusedPeer) -> Option<&'a Arc<Member>> {
     if let Some(name) = &peer.name {
-        return view.get(name).map(|member| &**member);
+        return view.get(name);
     }
-    let on_host = view.all().filter(|member| {
-        member.id != view.local().id
-            && member.addr.ip() == peer.host
-            && peer.port.is_none_or(|port| port == member.addr.port())
-    });
-    let on_host: Vec<&Member> = on_host.map(|member| &**member).collect();
-    // A member that has been alive since before the refusal is the least likely sender.
-    let is_likely = |member: &&Member| member.state != MemberState::Alive || member.since >= peer.last;
-    let likely: Vec<_> = on_host.iter().copied().filter(is_likely).collect();
-    // This node's own host runs several nodes, so the sender may be a further one.
-    let is_shared = peer.port.is_none() && peer.host == view.local().addr.ip();
-    match (&on_host[..], &likely[..]) {
-        ([only], _) if !is_shared => Some(only),
-        (_, [only]) => Some(only),
+
+    let local = view.local();
+    let mut candidates: Vec<_> = view
+        .all()
+        .filter(|member| member.id != local.id && member.addr.ip() == peer.host)
+        .filter(|member| peer.port.is_none_or(|port| port == member.addr.port()))
+        .collect();
+    // If this node's own host runs several nodes, the sender may be yet another node on it.
+    let is_stream_from_own_host = peer.port.is_none() && peer.host == local.addr.ip();
+    if candidates.len() > 1 || is_stream_from_own_host {
+        // A member that has been alive since before the refusal is the least likely sender.
+        candidates.retain(|member| member.state != MemberState::Alive || member.since >= peer.last);
+    }
+
+    match candidates[..] {
+        [only] => Some(only),
         _ => None,
     }
 }

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::causes::Located;
-use super::finding::{Finding, Kind, finding};
-use crate::reports::{self, Report};
+use super::ReportsByName;
+use super::finding::{Finding, Kind, Located, finding};
+use crate::reports;
 use crate::state::AdminState;
 
 /// Maximum number of peers whose full membership view is fetched for a detailed comparison.
@@ -13,77 +13,114 @@ const MAX_COMPARED_VIEWS: usize = 5;
 /// Maximum number of differences listed when two views are compared.
 const MAX_DIFFERENCES: usize = 10;
 
+/// The state of each member in one node's view, such as "alive", by name.
+type MemberStates = BTreeMap<String, String>;
+
 /// Returns a finding for each peer with a different view. If more peers share one other view than this node's,
 /// a single finding blames this node instead.
-pub(super) async fn findings(admin: &AdminState, reports: &BTreeMap<&str, &Report>) -> Vec<Located> {
+pub(super) async fn findings(admin: &AdminState, reports: &ReportsByName<'_>) -> Vec<Located> {
     let view = admin.node.view();
-    let own = view.local().name();
-    let mut holders: BTreeMap<u32, Vec<&str>> = BTreeMap::new();
-    for (name, digest) in reports.iter().filter_map(|(name, report)| Some((*name, report.view?))) {
-        holders.entry(digest).or_default().push(name);
+    let local_name = view.local().name();
+    let Some(local_digest) = reports.get(local_name).and_then(|report| report.view) else {
+        return Vec::new();
+    };
+    let local_states = reports::states(&view);
+
+    let mut groups = group_by_view_digest(reports);
+    let local_group = groups.remove(&local_digest).unwrap_or_default();
+    if let Some(majority) = groups.values().max_by_key(|names| names.len())
+        && majority.len() > local_group.len()
+    {
+        let peer = majority[0];
+        let describe = |peer_states: &MemberStates| differences(&local_states, peer_states, peer);
+        return match compare_with_peer(admin, peer, describe).await {
+            Some(finding) => vec![finding.reported_by(majority).located_at(local_name)],
+            None => Vec::new(),
+        };
     }
-    let agreeing = reports.get(own).and_then(|report| holders.remove(&report.view?));
-    let Some(agreeing) = agreeing else { return Vec::new() };
-    let ours = reports::states(&view);
-    let largest = holders.values().max_by_key(|names| names.len());
-    if let Some(majority) = largest.filter(|names| names.len() > agreeing.len()) {
-        let theirs = reports::states_of(admin, majority[0]).await;
-        let mut found = theirs.and_then(|theirs| differences(&ours, &theirs, majority[0]));
-        if found.is_none() {
-            found = duplicate_name(admin, majority[0]).await;
+
+    let mut findings = Vec::new();
+    for peer in groups.values().flatten().take(MAX_COMPARED_VIEWS) {
+        let describe = |peer_states: &MemberStates| differences(peer_states, &local_states, local_name);
+        if let Some(finding) = compare_with_peer(admin, peer, describe).await {
+            findings.push(finding.reported_by(&[local_name]).located_at(peer));
         }
-        return found.map(|found| (own.to_owned(), found.reported_by(majority))).into_iter().collect();
     }
-    let mut found = Vec::new();
-    for name in holders.values().flatten().take(MAX_COMPARED_VIEWS) {
-        let theirs = reports::states_of(admin, name).await;
-        let mut finding = theirs.and_then(|theirs| differences(&theirs, &ours, own));
-        if finding.is_none() {
-            finding = duplicate_name(admin, name).await;
+    findings
+}
+
+/// Groups the names of the members by the hash of their view. Omits the members that report no hash.
+fn group_by_view_digest<'a>(reports: &ReportsByName<'a>) -> BTreeMap<u32, Vec<&'a str>> {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for (&name, report) in reports {
+        if let Some(digest) = report.view {
+            groups.entry(digest).or_default().push(name);
         }
-        found.extend(finding.map(|finding| ((*name).to_owned(), finding.reported_by(&[own]))));
     }
-    found
+    groups
+}
+
+/// Fetches the member states in a peer's view, and passes them to `describe_differences`. If that yields no
+/// finding, looks for a duplicate name instead.
+async fn compare_with_peer(
+    admin: &AdminState,
+    peer: &str,
+    describe_differences: impl FnOnce(&MemberStates) -> Option<Finding>,
+) -> Option<Finding> {
+    if let Some(peer_states) = reports::states_of(admin, peer).await
+        && let Some(finding) = describe_differences(&peer_states)
+    {
+        return Some(finding);
+    }
+    duplicate_name(admin, peer).await
 }
 
 /// Looks for a name under which this node and `peer` know different nodes. Both sides of a partition can admit
 /// a node with the same name, and they rarely refuse each other afterwards.
 async fn duplicate_name(admin: &AdminState, peer: &str) -> Option<Finding> {
-    let theirs = reports::instances_of(admin, peer).await?;
+    let peer_instances = reports::instances_of(admin, peer).await?;
     let view = admin.node.view();
-    reports::instances(&view).into_iter().find_map(|(name, (run, addr))| {
-        let (_, other) =
-            theirs.get(&name).filter(|(other_run, other)| *other_run != run && *other != addr)?;
-        let own = view.local().name();
-        let text =
-            format!("{name} is the name of two nodes: {own} knows it at {addr}, and {peer} at {other}");
-        Some(finding(Kind::DuplicateName, text).blaming(&[&name]))
-    })
+    let local_name = view.local().name();
+
+    for (name, (instance, addr)) in reports::instances(&view) {
+        let Some((other_instance, other_addr)) = peer_instances.get(&name) else { continue };
+        if *other_instance != instance && *other_addr != addr {
+            let text = format!(
+                "{name} is the name of two nodes: {local_name} knows it at {addr}, and {peer} at {other_addr}"
+            );
+            return Some(finding(Kind::DuplicateName, text).blaming(&[&name]));
+        }
+    }
+    None
 }
 
-/// Describes how the view `odd` differs from the view `usual`, which belongs to the member `other`.
-fn differences(
-    odd: &BTreeMap<String, String>,
-    usual: &BTreeMap<String, String>,
-    other: &str,
-) -> Option<Finding> {
-    let names: BTreeSet<_> = odd.keys().chain(usual.keys()).collect();
-    let described = names.into_iter().filter_map(|name| {
-        let text = match (odd.get(name), usual.get(name)) {
-            (odd, usual) if odd == usual => return None,
-            (Some(odd), Some(usual)) => format!("sees {name} as {odd}, but {other} sees it as {usual}"),
+/// Describes how the view `deviating` differs from the view `reference`, which belongs to `reference_node`.
+fn differences(deviating: &MemberStates, reference: &MemberStates, reference_node: &str) -> Option<Finding> {
+    let all_names: BTreeSet<_> = deviating.keys().chain(reference.keys()).collect();
+    let mut differing_names = Vec::new();
+    let mut texts = Vec::new();
+    for name in all_names {
+        let text = match (deviating.get(name), reference.get(name)) {
+            (Some(state), Some(expected)) if state == expected => continue,
+            (Some(state), Some(expected)) => {
+                format!("sees {name} as {state}, but {reference_node} sees it as {expected}")
+            }
+            (Some(_), None) => format!("knows {name}, but {reference_node} does not"),
             (None, _) => format!("does not know {name}"),
-            (_, None) => format!("knows {name}, but {other} does not"),
         };
-        Some((name.as_str(), text))
-    });
-    let (names, mut texts): (Vec<_>, Vec<_>) = described.unzip();
-    let more = texts.len().saturating_sub(MAX_DIFFERENCES);
-    texts.truncate(MAX_DIFFERENCES);
-    if more > 0 {
-        texts.push(format!("and {more} more"));
+        differing_names.push(name.as_str());
+        texts.push(text);
     }
-    (!texts.is_empty()).then(|| finding(Kind::Views, texts.join("; ")).involving(&names))
+    if texts.is_empty() {
+        return None;
+    }
+
+    if texts.len() > MAX_DIFFERENCES {
+        let omitted_count = texts.len() - MAX_DIFFERENCES;
+        texts.truncate(MAX_DIFFERENCES);
+        texts.push(format!("and {omitted_count} more"));
+    }
+    Some(finding(Kind::Views, texts.join("; ")).involving(&differing_names))
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use actix_memberlist::{LogCause, Member, View};
 
@@ -12,19 +13,36 @@ use crate::warnings::Warning;
 const MAX_WARNINGS: usize = 20;
 
 /// Returns one finding for each distinct warning. Warnings that differ only in counts and durations are
-/// duplicates.
+/// duplicates. `has_fallen_back` is whether the node uses TCP because UDP is blocked.
 pub(super) fn findings(warnings: &[Warning], has_fallen_back: bool, view: &View) -> Vec<Finding> {
-    let mut seen = BTreeSet::new();
-    let relevant = warnings.iter().rev().filter(|warning| is_relevant(warning.cause, has_fallen_back));
-    let distinct = relevant.filter(|warning| seen.insert(without_amounts(&warning.text)));
-    let found = distinct.filter_map(|warning| {
-        let peers: Vec<_> = warning.peers.iter().filter_map(|peer| member(view, peer)).collect();
-        // A peer that has since died, left or returned is no longer in the state that caused the warning.
-        let is_outdated = peers.iter().any(|peer| peer.since > warning.at);
-        let names: Vec<_> = peers.iter().map(|peer| peer.name()).collect();
-        (!is_outdated).then(|| finding(Kind::Log, &warning.text).involving(&names))
-    });
-    found.take(MAX_WARNINGS).collect()
+    let mut findings = Vec::new();
+    let mut seen_texts = BTreeSet::new();
+    for warning in warnings.iter().rev() {
+        if !is_relevant(warning.cause, has_fallen_back) {
+            continue;
+        }
+
+        let is_new = seen_texts.insert(without_amounts(&warning.text));
+        if is_new && let Some(finding) = describe(warning, view) {
+            findings.push(finding);
+        }
+        if findings.len() == MAX_WARNINGS {
+            break;
+        }
+    }
+    findings
+}
+
+/// Returns the finding about a warning, or `None` if the warning is outdated.
+fn describe(warning: &Warning, view: &View) -> Option<Finding> {
+    let peers: Vec<_> = warning.peers.iter().filter_map(|peer| find_member(view, peer)).collect();
+    // A peer that has since died, left or returned is no longer in the state that caused the warning.
+    if peers.iter().any(|peer| peer.since > warning.at) {
+        return None;
+    }
+
+    let names: Vec<_> = peers.iter().map(|peer| peer.name()).collect();
+    Some(finding(Kind::Log, &warning.text).involving(&names))
 }
 
 fn is_relevant(cause: Option<LogCause>, has_fallen_back: bool) -> bool {
@@ -39,13 +57,12 @@ fn is_relevant(cause: Option<LogCause>, has_fallen_back: bool) -> bool {
     }
 }
 
-/// Returns the member with this name or address.
-fn member<'a>(view: &'a View, peer: &str) -> Option<&'a Member> {
-    let at_address = || {
-        let addr: SocketAddr = peer.parse().ok()?;
-        view.all().find(|member| member.addr == addr)
-    };
-    view.get(peer).or_else(at_address).map(|member| &**member)
+fn find_member<'a>(view: &'a View, name_or_address: &str) -> Option<&'a Arc<Member>> {
+    if let Some(member) = view.get(name_or_address) {
+        return Some(member);
+    }
+    let addr: SocketAddr = name_or_address.parse().ok()?;
+    view.all().find(|member| member.addr == addr)
 }
 
 #[cfg(test)]
