@@ -1,7 +1,8 @@
 //! The `agent` command, which runs a standalone node until it receives a signal or is asked to leave.
 
-use std::net::SocketAddr;
-use std::path::Path;
+use std::net::{SocketAddr, TcpListener};
+use std::os::unix::net::UnixListener;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use actix_memberlist::metrics::{Sample, Value};
@@ -15,12 +16,13 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::{interval, timeout};
 use tracing_subscriber::prelude::*;
-use tracing_subscriber::{fmt, registry, reload};
+use tracing_subscriber::{fmt, registry};
 
 use crate::client::Target;
 use crate::output::{Failure, print_object};
-use crate::reload::Reload;
+use crate::reload::{LogFilterHandle, Reload};
 use crate::settings::{Options, Settings};
+use crate::tags::SharedTags;
 use crate::{startup, variables};
 
 /// Maximum time to spend notifying peers that this node is leaving.
@@ -36,74 +38,40 @@ const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The conventional exit status of a process terminated by SIGINT.
 const INTERRUPTED: i32 = 130;
 
-pub(crate) async fn run(options: Options, target: Target, json: bool) -> Result<(), Failure> {
+pub(crate) async fn run(options: Options, target: Target, is_json: bool) -> Result<(), Failure> {
     // Install this handler first, because SIGUSR1 terminates the process by default.
-    let user = handle_signal(SignalKind::user_defined1())?;
-    let (settings, lines) = (Settings::of(options.clone(), &target)?, LogLines::default());
-    // If standard error is a full disk or a closed pipe, log lines are dropped and the agent keeps running.
-    let own = fmt::layer().with_writer(std::io::stderr).with_ansi(false).log_internal_errors(false);
-    let (filter, log) = reload::Layer::new(settings.log.clone());
-    registry().with(own.with_filter(filter)).with(lines.layer()).init();
-    let mut signals = Signals::new(user)?;
-    let mut reload = Reload::new(options, target, &settings, log);
-    let (socket, access) = (settings.socket.clone(), settings.access.clone());
-    variables::warn_about_mistakes();
-    if let Some(key) = &settings.key {
-        key.warn_if_phrase();
-    }
-    if let Some(file) = settings.readable_key_file() {
-        tracing::warn!(file = %file.display(), "the key file is readable by other users");
-    }
-    // Bind before the node starts, so that an agent that fails here never appears in the cluster.
-    let listener =
-        sockets::listen(&socket).map_err(|error| startup::io_failure(&error, error.to_string()))?;
-    let bind = |addr| {
-        listen_http(addr).map_err(|error| startup::io_failure(&error, format!("--http {addr}: {error}")))
-    };
-    let http = settings.http.map(bind).transpose()?;
+    let user_signal = handle_signal(SignalKind::user_defined1())?;
+    let settings = Settings::load(options.clone(), &target)?;
+    let log_lines = LogLines::default();
+    let log_filter = init_logging(&settings, &log_lines);
+    let mut signals = Signals::new(user_signal)?;
+    let mut reload = Reload::new(options, target, &settings, log_filter);
+    warn_about_settings(&settings);
 
-    if let Err(error) = rlimit::increase_nofile_limit(u64::MAX) {
-        tracing::warn!(%error, "cannot raise the open file limit");
-    }
-    let (tags, addresses) = (reload.tags().clone(), settings.addresses.clone());
-    let builder = tags
-        .lock()
-        .tags()
-        .iter()
-        .fold(settings.into_builder(), |builder, (name, value)| builder.tag(name, value));
-    let node = builder.start().await.map_err(|error| startup::node_failure(&error, &addresses))?;
-    let mut admin = Admin::new(&node).map_err(Failure::refused)?.with_logs(&lines);
-    if tags.lock().has_file() {
-        admin = admin.with_saved_tags(move |node| tags.save(node));
-    }
-    let addrs: Vec<_> = http.iter().filter_map(|listener| listener.local_addr().ok()).collect();
-    print_started(&node, &socket, &addrs, json);
-    notify(NotifyState::Ready);
+    // Bind before the node starts, so that an agent that fails here never appears in the cluster.
+    let listeners = Listeners::bind(&settings)?;
+    let access = settings.access.clone();
+    let node = start_node(settings, reload.tags()).await?;
+    let admin = create_admin(&node, &log_lines, reload.tags().clone())?;
+    print_started(&node, &listeners, is_json);
+    notify_systemd(NotifyState::Ready);
 
     let (stop_serving, stop) = watch::channel(false);
     let serving = Serving { admin: admin.clone(), access, stop };
-    let mut servers = std::pin::pin!(async {
-        let own = serving.serve_socket(&socket, listener);
-        match http {
-            Some(http) => tokio::try_join!(own, serving.serve_http(http)).map(drop),
-            None => own.await,
-        }
-    });
-    let has_left = tokio::select! {
-        has_left = run_until_stopped(&node, &admin, &mut signals, &mut reload) => has_left?,
-        ended = &mut servers => {
-            let cause = ended.err().map(|error| format!(": {error}")).unwrap_or_default();
+    let mut servers = std::pin::pin!(listeners.serve(&serving));
+    let stop_reason = tokio::select! {
+        stop_reason = run_until_stopped(&node, &admin, &mut signals, &mut reload) => stop_reason?,
+        result = &mut servers => {
+            let cause = result.err().map(|error| format!(": {error}")).unwrap_or_default();
             return Err(Failure::refused(format!("the admin server stopped unexpectedly{cause}")));
         }
     };
-    notify(NotifyState::Stopping);
+
+    notify_systemd(NotifyState::Stopping);
     reload.save_tags(&node);
-    let end = async {
-        if reload.leaves() && !has_left {
-            let report = node.leave(LEAVE_TIMEOUT).await;
-            if !report.is_ok_and(|report| report.announced) {
-                tracing::warn!("no peer received the leave message; peers will declare this node dead");
-            }
+    let shutdown = async {
+        if stop_reason == StopReason::Signal && reload.leaves_on_terminate() {
+            leave(&node).await;
         }
         // Event streams end when the node stops. Other in-flight requests are completed.
         node.shutdown().await;
@@ -113,55 +81,146 @@ pub(crate) async fn run(options: Options, target: Target, json: bool) -> Result<
         }
     };
     tokio::select! {
-        () = end => {}
+        () = shutdown => Ok(()),
         () = signals.second_stop() => std::process::exit(INTERRUPTED),
     }
-    Ok(())
+}
+
+/// Logs to standard error, and to `log_lines` for `memberlist monitor`. The filter applies only to standard error.
+fn init_logging(settings: &Settings, log_lines: &LogLines) -> LogFilterHandle {
+    // If standard error is a full disk or a closed pipe, log lines are dropped and the agent keeps running.
+    let stderr = fmt::layer().with_writer(std::io::stderr).with_ansi(false).log_internal_errors(false);
+    let (filter, handle) = tracing_subscriber::reload::Layer::new(settings.log_filter.clone());
+    registry().with(stderr.with_filter(filter)).with(log_lines.layer()).init();
+    handle
+}
+
+fn warn_about_settings(settings: &Settings) {
+    variables::warn_about_mistakes();
+    if let Some(keys) = &settings.keys {
+        keys.warn_if_phrase();
+    }
+    if let Some(file) = settings.world_readable_key_file() {
+        tracing::warn!(file = %file.display(), "the key file is readable by other users");
+    }
+}
+
+/// The sockets on which the agent serves the admin routes.
+struct Listeners {
+    socket_path: PathBuf,
+    socket: UnixListener,
+    http: Option<TcpListener>,
+}
+
+impl Listeners {
+    fn bind(settings: &Settings) -> Result<Self, Failure> {
+        let socket = sockets::listen(&settings.socket)
+            .map_err(|error| startup::io_failure(&error, error.to_string()))?;
+        let http = settings.http.map(bind_http).transpose()?;
+        Ok(Self { socket_path: settings.socket.clone(), socket, http })
+    }
+
+    /// Serves the admin routes until `serving` is stopped or a server fails.
+    async fn serve(self, serving: &Serving) -> std::io::Result<()> {
+        let socket_server = serving.serve_socket(&self.socket_path, self.socket);
+        let Some(http) = self.http else { return socket_server.await };
+        tokio::try_join!(socket_server, serving.serve_http(http))?;
+        Ok(())
+    }
+}
+
+fn bind_http(addr: SocketAddr) -> Result<TcpListener, Failure> {
+    listen_http(addr).map_err(|error| startup::io_failure(&error, format!("--http {addr}: {error}")))
+}
+
+async fn start_node(settings: Settings, tags: &SharedTags) -> Result<Cluster, Failure> {
+    if let Err(error) = rlimit::increase_nofile_limit(u64::MAX) {
+        tracing::warn!(%error, "cannot raise the open file limit");
+    }
+
+    let addresses = settings.addresses.clone();
+    let builder = settings.into_builder(tags.lock().tags());
+    builder.start().await.map_err(|error| startup::node_failure(&error, &addresses))
+}
+
+fn create_admin(node: &Cluster, log_lines: &LogLines, tags: SharedTags) -> Result<Admin, Failure> {
+    let mut admin = Admin::new(node).map_err(Failure::refused)?.with_logs(log_lines);
+    if tags.lock().has_file() {
+        admin = admin.with_saved_tags(move |node| tags.save(node));
+    }
+    Ok(admin)
 }
 
 /// Prints the addresses that the node listens on.
-fn print_started(node: &Cluster, socket: &Path, http: &[SocketAddr], json: bool) {
-    let (local, urls) = (node.view().local().clone(), http.iter().map(|addr| format!("http://{addr}")));
-    let urls: Vec<_> = urls.collect();
-    let started = json!({ "event": "started", "node": local.name(), "addr": local.addr, "socket": socket, "http": urls });
-    let to_text = |_: &_| {
+fn print_started(node: &Cluster, listeners: &Listeners, is_json: bool) {
+    let local = node.view().local().clone();
+    let socket = &listeners.socket_path;
+    let mut urls = Vec::new();
+    if let Some(listener) = &listeners.http
+        && let Ok(addr) = listener.local_addr()
+    {
+        urls.push(format!("http://{addr}"));
+    }
+
+    let event = json!({
+        "event": "started", "node": local.name(), "addr": local.addr, "socket": socket, "http": urls,
+    });
+    let result = print_object(&event, is_json, |_| {
         format!("{} is listening on {} (command socket: {})", local.name(), local.addr, socket.display())
-    };
-    if let Err(failure) = print_object(&started, json, to_text) {
+    });
+    if let Err(failure) = result {
         // The node keeps running even if standard output is closed.
         tracing::warn!(?failure, "cannot print the listening addresses");
     }
 }
 
-/// Runs until the agent is asked to stop. Returns whether the node has already left the cluster.
+#[derive(PartialEq)]
+enum StopReason {
+    /// The agent has received SIGTERM or SIGINT.
+    Signal,
+    /// The node has left the cluster at an operator's request.
+    Left,
+}
+
+/// Handles signals and periodic tasks until the agent is asked to stop.
 async fn run_until_stopped(
     node: &Cluster,
     admin: &Admin,
     signals: &mut Signals,
     reload: &mut Reload,
-) -> Result<bool, Failure> {
-    // systemd recommends two keep-alive notifications per watchdog period.
-    let period = sd_notify::watchdog_enabled().map(|time| time / 2);
-    let mut watchdog = interval(period.unwrap_or(LEAVE_TIMEOUT).max(Duration::from_millis(1)));
+) -> Result<StopReason, Failure> {
+    // systemd recommends two keep-alive notifications per watchdog period. Without a watchdog, the timer is never
+    // polled, so any period will do. `interval` panics if the period is zero.
+    let keep_alive_period = sd_notify::watchdog_enabled().map(|period| period / 2);
+    let mut keep_alive = interval(keep_alive_period.unwrap_or(LEAVE_TIMEOUT).max(Duration::from_millis(1)));
     let mut file_check = interval(FILE_CHECK_INTERVAL);
     let mut events = std::pin::pin!(node.events(Replay::None));
+
     loop {
         tokio::select! {
             action = signals.next() => match action {
-                SignalAction::Stop => return Ok(false),
+                SignalAction::Stop => return Ok(StopReason::Signal),
                 SignalAction::Reload => reload.run(node).await,
                 SignalAction::Metrics => tracing::info!("non-zero metrics: {}", format_metrics(&node.metrics())),
             },
-            () = admin.left() => return Ok(true),
+            () = admin.left() => return Ok(StopReason::Left),
             _ = file_check.tick() => {
                 reload.renew_certificates();
                 reload.save_tags(node);
             }
-            _ = watchdog.tick(), if period.is_some() => notify(NotifyState::Watchdog),
+            _ = keep_alive.tick(), if keep_alive_period.is_some() => notify_systemd(NotifyState::Watchdog),
             event = events.next() => if event.is_none() {
                 return Err(Failure::refused("the node stopped unexpectedly; see the log"));
             },
         }
+    }
+}
+
+async fn leave(node: &Cluster) {
+    let report = node.leave(LEAVE_TIMEOUT).await;
+    let is_announced = report.is_ok_and(|report| report.announced);
+    if !is_announced {
+        tracing::warn!("no peer received the leave message; peers will declare this node dead");
     }
 }
 
@@ -197,12 +256,13 @@ impl Signals {
 
     /// Waits for a deliberate second SIGTERM or SIGINT, and ignores duplicates of the first.
     async fn second_stop(&mut self) {
-        let discard = async {
+        let discard_signals = async {
             loop {
                 self.next().await;
             }
         };
-        let _ = timeout(DUPLICATE_WINDOW, discard).await;
+        let _ = timeout(DUPLICATE_WINDOW, discard_signals).await;
+
         while self.next().await != SignalAction::Stop {}
     }
 }
@@ -217,23 +277,26 @@ enum SignalAction {
 
 /// Formats the non-zero metrics on one line.
 fn format_metrics(metrics: &Metrics) -> String {
-    let sample = |sample: Sample| {
-        let value = match sample.value {
-            Value::Counter(0) => return None,
-            Value::Gauge(0.0) => return None,
-            Value::Counter(n) => n.to_string(),
-            Value::Gauge(n) => n.to_string(),
-            Value::Histogram(values) => format!("{} samples with mean {:.6}", values.count(), values.mean()?),
-        };
-        let labels: Vec<_> = sample.labels.iter().map(|(name, of)| format!("{name}={of:?}")).collect();
-        let labels = if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) };
-        Some(format!("{}{labels} {value}", sample.name))
-    };
-    metrics.samples().into_iter().filter_map(sample).collect::<Vec<_>>().join(", ")
+    let samples: Vec<_> = metrics.samples().into_iter().filter_map(format_sample).collect();
+    samples.join(", ")
 }
 
-/// Notifies systemd. Does nothing if systemd did not start the agent.
-fn notify(state: NotifyState<'_>) {
+/// Formats a sample as `name{label="value"} 7`. Returns `None` if the sample is zero or empty.
+fn format_sample(sample: Sample) -> Option<String> {
+    let value = match sample.value {
+        Value::Counter(0) | Value::Gauge(0.0) => return None,
+        Value::Counter(count) => count.to_string(),
+        Value::Gauge(level) => level.to_string(),
+        Value::Histogram(values) => format!("{} samples with mean {:.6}", values.count(), values.mean()?),
+    };
+
+    let labels: Vec<_> = sample.labels.iter().map(|(name, value)| format!("{name}={value:?}")).collect();
+    let labels = if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) };
+    Some(format!("{}{labels} {value}", sample.name))
+}
+
+/// Does nothing if systemd did not start the agent.
+fn notify_systemd(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
         tracing::warn!(%error, "cannot notify systemd");
     }

@@ -9,23 +9,22 @@ use actix_memberlist::tls::TlsError;
 
 use crate::file::TlsFiles;
 
-/// A file's ctime (seconds and nanoseconds) and inode number, which together identify a version of the file.
-/// `None` if the file's metadata cannot be read.
-type Stamp = Option<(i64, i64, u64)>;
-
 /// The certificates in use and the files that they were read from.
 #[derive(Clone)]
 pub(crate) struct Certificates {
     pub(crate) tls: Tls,
     files: TlsFiles,
-    read: [Stamp; 3],
-    seen: [Stamp; 3],
+    /// The versions of the files at the last attempt to load them.
+    loaded_versions: FileVersions,
+    /// The versions of the files at the last poll.
+    polled_versions: FileVersions,
 }
 
 impl Certificates {
     pub(crate) fn read(files: TlsFiles) -> Result<Self, TlsError> {
-        let seen = stamps(&files);
-        Ok(Self { tls: files.read()?, files, read: seen, seen })
+        let versions = file_versions(&files);
+        let tls = files.read()?;
+        Ok(Self { tls, files, loaded_versions: versions, polled_versions: versions })
     }
 
     /// Replaces the current certificates and their file paths with those in `new`.
@@ -38,12 +37,15 @@ impl Certificates {
     /// Reloads the certificate files if they have changed. The files are not replaced atomically, so they are
     /// reloaded only after two consecutive calls have seen the same version of every file.
     pub(crate) fn renew(&mut self) {
-        let now = stamps(&self.files);
-        let before = std::mem::replace(&mut self.seen, now);
-        if now == self.read || now != before {
+        let versions = file_versions(&self.files);
+        let has_changed = versions != self.loaded_versions;
+        let is_stable = versions == self.polled_versions;
+        self.polled_versions = versions;
+        if !has_changed || !is_stable {
             return;
         }
-        self.read = now;
+
+        self.loaded_versions = versions;
         match self.files.read() {
             Ok(new) => {
                 self.tls.replace(&new);
@@ -56,10 +58,26 @@ impl Certificates {
     }
 }
 
-fn stamps(files: &TlsFiles) -> [Stamp; 3] {
-    let stamp = |path: &Path| {
-        let file = std::fs::metadata(path).ok()?;
-        Some((file.ctime(), file.ctime_nsec(), file.ino()))
-    };
-    [&files.certificates, &files.key, &files.authorities].map(|path| stamp(path))
+/// Identifies a version of a file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct FileVersion {
+    ctime_seconds: i64,
+    ctime_nanoseconds: i64,
+    inode: u64,
+}
+
+/// The versions of the certificates, the key and the authorities. `None` if a file's metadata cannot be read.
+type FileVersions = [Option<FileVersion>; 3];
+
+fn file_versions(files: &TlsFiles) -> FileVersions {
+    [file_version(&files.certificates), file_version(&files.key), file_version(&files.authorities)]
+}
+
+fn file_version(path: &Path) -> Option<FileVersion> {
+    let metadata = std::fs::metadata(path).ok()?;
+    Some(FileVersion {
+        ctime_seconds: metadata.ctime(),
+        ctime_nanoseconds: metadata.ctime_nsec(),
+        inode: metadata.ino(),
+    })
 }

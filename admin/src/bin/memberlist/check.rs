@@ -1,4 +1,6 @@
 //! The `check` command, which validates a settings file and describes the node that it configures.
+//!
+//! The description is a list of effects. An effect is a phrase that continues "the agent would".
 
 use std::io::ErrorKind;
 use std::os::unix::fs::FileTypeExt;
@@ -7,28 +9,33 @@ use std::path::Path;
 
 use actix_memberlist::config::address::Host;
 use actix_memberlist::internal::{keyring_error, start_errors};
-use actix_memberlist::{DEFAULT_PORT, FileStore, Store, without_secrets};
+use actix_memberlist::{BindAddr, DEFAULT_PORT, FileStore, Store, without_secrets};
 use actix_memberlist_admin::internal::sockets;
 use serde_json::json;
 
 use crate::client::Target;
 use crate::output::{Failure, print_object, sanitize};
 use crate::problems::Problems;
-use crate::settings::{Options, Settings};
+use crate::settings::{Addresses, Options, Settings};
 use crate::startup::with_flags;
 
 /// Runs the `check` command, which validates a settings file and the files that it refers to. The files are
 /// read as if an agent had been started with only `--config`.
-pub(crate) fn check(path: &Path, json: bool) -> Result<(), Failure> {
-    let (settings, mut problems) = Settings::read(Options::with_only(path), &Target::default())?;
+pub(crate) fn check(path: &Path, is_json: bool) -> Result<(), Failure> {
+    let options = Options::with_only(path);
+    let (settings, mut problems) = Settings::load_with_problems(options, &Target::default())?;
     check_files(&settings, &mut problems);
+
     let is_empty = settings.file.is_empty();
     let mut effects = effects(&settings);
-    effects.extend(check_node(settings, &mut problems));
-    problems.end()?;
+    if let Some(failure_on_this_host) = check_node(settings, &mut problems) {
+        effects.push(failure_on_this_host);
+    }
+    problems.into_result()?;
 
     let effects: Vec<_> = effects.iter().map(|effect| without_secrets(effect)).collect();
-    print_object(&json!({ "file": path, "fine": true, "empty": is_empty, "effects": effects }), json, |_| {
+    let result = json!({ "file": path, "fine": true, "empty": is_empty, "effects": effects });
+    print_object(&result, is_json, |_| {
         let remark = if is_empty { ", but contains no settings" } else { "" };
         let list: String = effects.iter().map(|effect| format!("\n  - {}", sanitize(effect))).collect();
         format!(
@@ -38,12 +45,12 @@ pub(crate) fn check(path: &Path, json: bool) -> Result<(), Failure> {
     })
 }
 
-/// Runs the node's own checks. Returns the failure that another host may not have, as an effect.
+/// Runs the checks with which a node starts, and records their errors as problems. An error that depends on this
+/// host's network is returned as an effect instead, because the file may be valid on another host.
 fn check_node(settings: Settings, problems: &mut Problems) -> Option<String> {
     let addresses = settings.addresses.clone();
     let tags = settings.tags.clone();
-    let builder =
-        tags.into_iter().fold(settings.into_builder(), |builder, (name, value)| builder.tag(name, value));
+    let builder = settings.into_builder(&tags);
 
     let mut effect = None;
     for error in start_errors(&builder) {
@@ -52,11 +59,11 @@ fn check_node(settings: Settings, problems: &mut Problems) -> Option<String> {
             // A key usually comes from a flag or a variable. The effects state that the file has none.
             "key" => {}
             field if addresses.depends_on_network(field) => {
-                effect = Some(format!("fail to start on this host: {why}"))
+                effect = Some(format!("fail to start on this host: {why}"));
             }
             "meta" => problems.add("tags", why),
             field @ ("cidrs_allowed" | "gossip_verify_incoming") => {
-                problems.add(&format!("cluster.{field}"), why)
+                problems.add(&format!("cluster.{field}"), why);
             }
             field => problems.add(field, why),
         }
@@ -66,17 +73,22 @@ fn check_node(settings: Settings, problems: &mut Problems) -> Option<String> {
 
 /// Checks the files that the agent writes.
 fn check_files(settings: &Settings, problems: &mut Problems) {
-    let path_of = |setting| settings.file.get(setting).and_then(toml::Value::as_str).map(Path::new);
-    if let Some(path) = path_of("rejoin_file") {
+    if let Some(path) = path_in_file(settings, "rejoin_file") {
         problems.check("rejoin_file", check_directory(path));
     }
-    if let Some(path) = path_of("keyring_file") {
-        problems.check("keyring_file", check_directory(path).and_then(|()| check_keyring(path)));
+    if let Some(path) = path_in_file(settings, "keyring_file") {
+        problems.check("keyring_file", check_keyring(path));
     }
 
     // The default path of the socket contains the node's name.
-    let setting = if path_of("socket").is_some() { "socket" } else { "name" };
+    let setting = if path_in_file(settings, "socket").is_some() { "socket" } else { "name" };
     problems.check(setting, check_socket(&settings.socket));
+}
+
+/// Returns the path that a top-level setting in the settings file names.
+fn path_in_file<'a>(settings: &'a Settings, setting: &str) -> Option<&'a Path> {
+    let path = settings.file.get(setting)?.as_str()?;
+    Some(Path::new(path))
 }
 
 fn check_directory(path: &Path) -> Result<(), String> {
@@ -88,19 +100,24 @@ fn check_directory(path: &Path) -> Result<(), String> {
 }
 
 fn check_keyring(path: &Path) -> Result<(), String> {
+    check_directory(path)?;
+
     let error = match FileStore::new(path).load() {
         Ok(contents) => contents.and_then(|contents| keyring_error(&contents)),
         // The file is private to the agent's user, who may not be the current user.
         Err(error) if error.kind() == ErrorKind::PermissionDenied => None,
         Err(error) => Some(error.to_string()),
     };
-    error.map_or(Ok(()), |error| Err(format!("{}: {error}", path.display())))
+    match error {
+        Some(error) => Err(format!("{}: {error}", path.display())),
+        None => Ok(()),
+    }
 }
 
 fn check_socket(path: &Path) -> Result<(), String> {
     SocketAddr::from_pathname(path)
         .map_err(|error| format!("cannot listen on {}: {error}", path.display()))?;
-    if path.symlink_metadata().is_ok_and(|found| !found.file_type().is_socket()) {
+    if path.symlink_metadata().is_ok_and(|metadata| !metadata.file_type().is_socket()) {
         return Err(format!("{} exists and is not a socket", path.display()));
     }
 
@@ -108,56 +125,77 @@ fn check_socket(path: &Path) -> Result<(), String> {
     if path.parent() == Some(&sockets::directory()) { Ok(()) } else { check_directory(path) }
 }
 
-/// Describes what an agent with these settings does. Each entry continues "the agent would".
+/// Describes what an agent with these settings does.
 fn effects(settings: &Settings) -> Vec<String> {
-    let is_set = |setting: &str| settings.file.contains_key(setting);
-    let is_loopback = |host: &Host| matches!(host, Host::Ip(ip) if ip.is_loopback());
-    let (bind, advertise) = (&settings.addresses.bind.0, settings.addresses.advertise.as_ref());
-    let is_local = is_loopback(&bind.host) && advertise.is_none_or(|addr| is_loopback(&addr.0.host));
+    let mut effects = vec![
+        name_effect(settings),
+        address_effect(&settings.addresses),
+        seeds_effect(settings),
+        encryption_effect(settings),
+    ];
 
-    let origin = if is_set("name") { "" } else { ", which is the host name" };
-    let name = format!("use the name {:?}{origin}", settings.name);
-
-    let reach = match advertise {
-        _ if is_local => ", where other hosts cannot reach it (set `bind`)".to_owned(),
-        Some(addr) => format!(", and advertise {addr}"),
-        None => String::new(),
-    };
-    let address = format!("listen on {}{reach}", bind.clone().or_port(DEFAULT_PORT));
-
-    let seeds: Vec<_> = settings.seeds.lock().iter().map(ToString::to_string).collect();
-    let seeds = match (seeds.is_empty(), is_set("rejoin_file")) {
-        (false, _) => format!("join through {}", seeds.join(", ")),
-        (true, true) => {
-            "contact only the peers in its rejoin file, because it has no seeds (set `join`)".to_owned()
-        }
-        (true, false) => {
-            "run alone until another node joins it, because it has no seeds (set `join`)".to_owned()
-        }
-    };
-
-    let keyring = settings.file.get("keyring_file").and_then(toml::Value::as_str).map(Path::new);
-    let allows_plaintext = settings.file.get("plaintext").and_then(toml::Value::as_bool) == Some(true);
-    let encryption = match (settings.key.as_ref().map(|written| written.primary()), keyring) {
-        (_, Some(file)) if file.exists() => format!("use the keys in {}", file.display()),
-        (Some(key), _) => format!("use the key {}", key.id()),
-        (None, None) if is_local || allows_plaintext => {
-            "not encrypt its traffic, because it has no key (set `key_file`)".to_owned()
-        }
-        (None, _) => "refuse to start, because it has no key (set `key_file`, or pass --key-file)".to_owned(),
-    };
-
-    let mut effects = vec![name, address, seeds, encryption];
-    if settings.key.is_some() && keyring.is_none() {
-        effects
-            .push("refuse `keys rotate`, because a restart would revert it (set `keyring_file`)".to_owned());
+    if settings.keys.is_some() && path_in_file(settings, "keyring_file").is_none() {
+        let effect = "refuse `keys rotate`, because a restart would revert it (set `keyring_file`)";
+        effects.push(effect.to_owned());
     }
-    if !is_set("rejoin_file") {
-        effects.push(
-            "forget its peers and the tags set by commands when it restarts (set `rejoin_file`)".to_owned(),
-        );
+    if !settings.file.contains_key("rejoin_file") {
+        let effect = "forget its peers and the tags set by commands when it restarts (set `rejoin_file`)";
+        effects.push(effect.to_owned());
     }
     effects
+}
+
+fn name_effect(settings: &Settings) -> String {
+    let origin = if settings.file.contains_key("name") { "" } else { ", which is the host name" };
+    format!("use the name {:?}{origin}", settings.name)
+}
+
+fn address_effect(addresses: &Addresses) -> String {
+    let BindAddr(bind) = addresses.bind.clone();
+    let listen = format!("listen on {}", bind.or_port(DEFAULT_PORT));
+    if is_loopback_only(addresses) {
+        format!("{listen}, where other hosts cannot reach it (set `bind`)")
+    } else if let Some(advertise) = &addresses.advertise {
+        format!("{listen}, and advertise {advertise}")
+    } else {
+        listen
+    }
+}
+
+fn seeds_effect(settings: &Settings) -> String {
+    let seeds: Vec<_> = settings.seeds.lock().iter().map(ToString::to_string).collect();
+    if !seeds.is_empty() {
+        format!("join through {}", seeds.join(", "))
+    } else if settings.file.contains_key("rejoin_file") {
+        "contact only the peers in its rejoin file, because it has no seeds (set `join`)".to_owned()
+    } else {
+        "run alone until another node joins it, because it has no seeds (set `join`)".to_owned()
+    }
+}
+
+fn encryption_effect(settings: &Settings) -> String {
+    let keyring_file = path_in_file(settings, "keyring_file");
+    if let Some(path) = keyring_file
+        && path.exists()
+    {
+        return format!("use the keys in {}", path.display());
+    }
+    if let Some(keys) = &settings.keys {
+        return format!("use the key {}", keys.primary().id());
+    }
+
+    let has_plaintext_setting = settings.file.get("plaintext").and_then(toml::Value::as_bool) == Some(true);
+    let allows_plaintext = has_plaintext_setting || is_loopback_only(&settings.addresses);
+    if allows_plaintext && keyring_file.is_none() {
+        "not encrypt its traffic, because it has no key (set `key_file`)".to_owned()
+    } else {
+        "refuse to start, because it has no key (set `key_file`, or pass --key-file)".to_owned()
+    }
+}
+
+fn is_loopback_only(addresses: &Addresses) -> bool {
+    let is_loopback = |BindAddr(addr): &BindAddr| matches!(addr.host, Host::Ip(ip) if ip.is_loopback());
+    is_loopback(&addresses.bind) && addresses.advertise.as_ref().is_none_or(is_loopback)
 }
 
 #[cfg(test)]

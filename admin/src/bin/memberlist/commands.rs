@@ -1,18 +1,22 @@
 //! The commands that query or change a running node.
+//!
+//! Each command sends requests to the node's admin routes. It prints the JSON response if `is_json` is set, and
+//! a text for humans otherwise. The doc comments of the clap types are the text of `--help`.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use hyper::Method;
-use hyper::body::Bytes;
 use serde_json::{Value, json};
 
-use self::keys::{Keys, keys, print_rollout};
-use self::members::{agreement, members, state_of, tags, why};
-use self::streams::{events, monitor};
+use self::keys::{Keys, print_rollout};
+use self::members::{MemberFilter, format_tags};
+use self::status::WaitCondition;
 use crate::client::{Client, Target};
-use crate::output::{Failure, names, print, print_object, sanitize, short_duration, table, text};
-use crate::settings::tag;
+use crate::output::{
+    Failure, format_names, format_table, print, print_object, sanitize, short_duration, text,
+};
+use crate::settings::parse_tag;
 
 mod data;
 mod doctor;
@@ -37,7 +41,7 @@ pub(crate) enum NodeCommand {
         #[arg(long, ignore_case = true, value_parser = ["alive", "suspect", "unreachable", "dead", "left"])]
         state: Option<String>,
         /// Show only members with this tag
-        #[arg(long, value_name = "NAME=VALUE", value_parser = tag)]
+        #[arg(long, value_name = "NAME=VALUE", value_parser = parse_tag)]
         tag: Vec<(String, String)>,
         /// Ask all peers for their views, versions and TLS modes, even in a large cluster
         #[arg(long)]
@@ -156,7 +160,7 @@ pub(crate) enum NodeCommand {
     Topics(List),
 }
 
-// Accepts the word `list` after a command that lists anyway.
+// Accepts and ignores the word `list`, so that `members list` is the same as `members`.
 #[derive(Args)]
 pub(crate) struct List {
     #[arg(hide = true, value_name = "COMMAND", value_parser = ["list"])]
@@ -168,7 +172,7 @@ pub(crate) enum Tags {
     /// Set tags, leaving other tags unchanged
     Set {
         /// Tags to set
-        #[arg(required = true, value_name = "NAME=VALUE", value_parser = tag)]
+        #[arg(required = true, value_name = "NAME=VALUE", value_parser = parse_tag)]
         tags: Vec<(String, String)>,
     },
     /// Delete tags
@@ -179,159 +183,217 @@ pub(crate) enum Tags {
     },
 }
 
-pub(crate) async fn run(ask: NodeCommand, target: &Target, json: bool) -> Result<(), Failure> {
-    let begin = Instant::now();
-    let node = match &ask {
+pub(crate) async fn run(command: NodeCommand, target: &Target, is_json: bool) -> Result<(), Failure> {
+    // The timeout of `wait` includes the time until the agent has started.
+    let started_at = Instant::now();
+    let node = match &command {
         NodeCommand::Wait { timeout, .. } => Client::when_started(target, *timeout).await?,
-        _ => Client::to(target)?,
+        _ => Client::new(target)?,
     };
-    match ask {
+
+    match command {
         NodeCommand::Wait { members, agree, timeout } => {
-            status::wait(&node, json, members, agree, begin, timeout).await
+            let condition = WaitCondition { alive_count: members, needs_agreement: agree };
+            status::wait(&node, condition, started_at, timeout, is_json).await
         }
-        NodeCommand::Status => status::status(&node, json).await,
+        NodeCommand::Status => status::status(&node, is_json).await,
         NodeCommand::Members { state, tag, compare, watch, .. } => {
-            let compare = if compare { "always" } else { "few" };
-            let mut answer = node.get(&format!("/v1/members?compare={compare}")).await?;
-            let wanted = |member: &Value| {
-                let is_in = |state: &String| {
-                    let state = state.to_lowercase();
-                    member["state"] == state.as_str() || state_of(member) == state
-                };
-                state.as_ref().is_none_or(is_in)
-                    && tag.iter().all(|(name, value)| member["tags"][name] == value.as_str())
-            };
-            if let Some(members) = answer["members"].as_array_mut() {
-                members.retain(&wanted);
+            let filter = MemberFilter { state, tags: tag };
+            list_members(&node, &filter, compare, is_json).await?;
+            if watch {
+                streams::watch_members(&node, &filter, is_json).await?;
             }
-            print_object(&answer, json, members)?;
-            if watch { events(&node, json, true, false, wanted).await } else { Ok(()) }
+            Ok(())
         }
-        NodeCommand::Why { name } => {
-            let answer = node.get(&format!("/v1/members/{}/why?compare=few", escaped(&name))).await?;
-            print_object(&answer, json, |answer| why(&name, answer))
+        NodeCommand::Why { name } => why(&node, &name, is_json).await,
+        NodeCommand::Info => info(&node, is_json).await,
+        NodeCommand::Events { follow } => streams::events(&node, follow, is_json).await,
+        NodeCommand::Monitor { log_level, follow } => {
+            streams::monitor(&node, &log_level, follow, is_json).await
         }
-        NodeCommand::Info => print_object(&node.get("/v1/info").await?, json, info),
-        NodeCommand::Events { follow } => events(&node, json, false, follow, |_| true).await,
-        NodeCommand::Monitor { log_level, follow } => monitor(&node, json, &log_level, follow).await,
-        NodeCommand::Doctor => doctor::run(&node, json).await,
-        NodeCommand::Metrics => print(&node.text(Method::GET, "/metrics", Bytes::new()).await?),
-        NodeCommand::Top => top::run(&node, json).await,
-        NodeCommand::Debug => debug(&node, json).await,
-        NodeCommand::Rtt { name, from } => {
-            let from = from.map(|from| format!("?from={}", escaped(&from))).unwrap_or_default();
-            let answer = node.get(&format!("/v1/members/{}/rtt{from}", escaped(&name))).await?;
-            print_object(&answer, json, rtt)?;
-            if answer["answered"] == 0 {
-                Err(Failure::refused(format!("{name} did not respond")))
-            } else {
-                Ok(())
-            }
-        }
-        NodeCommand::Join { seeds } => {
-            let answer = node.post("/v1/join", &json!({ "seeds": seeds })).await?;
-            print_object(&answer, json, |answer| format!("joined {}", names(&answer["reached"])))
-        }
-        NodeCommand::Bootstrap => {
-            let answer = node.post("/v1/bootstrap", &json!({})).await?;
-            print_object(&answer, json, |answer| match answer["joined"] == true {
-                true => format!("the node no longer waits for its seeds; members: {}", answer["members"]),
-                false => {
-                    "the node stops waiting for its seeds after its first attempt to reach them".to_owned()
-                }
-            })
-        }
-        NodeCommand::Leave => leave::leave(&node, json).await,
-        NodeCommand::ForceLeave { name } => {
-            let answer = node.post("/v1/force-leave", &json!({ "name": name })).await?;
-            print_object(&answer, json, |_| {
-                format!("{} is marked as left for the whole cluster", sanitize(&name))
-            })
-        }
-        NodeCommand::Tags(change) => {
-            let change = match change {
-                Tags::Set { tags } => {
-                    json!({ "set": tags.into_iter().collect::<std::collections::BTreeMap<_, _>>() })
-                }
-                Tags::Delete { names } => json!({ "delete": names }),
-            };
-            print_object(&node.post("/v1/tags", &change).await?, json, |answer| tags(&answer["tags"]))
-        }
-        NodeCommand::Drain { off } => {
-            let answer = node.post("/v1/drain", &json!({ "on": !off })).await?;
-            print_object(&answer, json, drained)
-        }
-        NodeCommand::Keys(command) => keys(&node, command, json).await,
-        NodeCommand::Raft(command) => raft::run(&node, command, json).await,
-        NodeCommand::Maps(command) => maps::run(&node, command, json).await,
-        NodeCommand::Jobs(command) => jobs::run(&node, command, json).await,
-        NodeCommand::Sessions { action } => data::sessions(&node, action, json).await,
-        NodeCommand::RateLimits(options) => rate_limits::run(&node, options, json).await,
-        NodeCommand::Actors(options) => data::actors(&node, options, json).await,
-        NodeCommand::Topics(_) => data::topics(&node, json).await,
-        NodeCommand::Label { label, force } => {
-            let answer = node.post(&format!("/v1/label?force={force}"), &json!({ "label": label })).await?;
-            print_rollout(&answer, json, &format!("the label {label:?}"), "")
-        }
+        NodeCommand::Doctor => doctor::run(&node, is_json).await,
+        NodeCommand::Metrics => print(&node.get_text("/metrics").await?),
+        NodeCommand::Top => top::run(&node, is_json).await,
+        NodeCommand::Debug => debug(&node, is_json).await,
+        NodeCommand::Rtt { name, from } => measure_rtt(&node, &name, from.as_deref(), is_json).await,
+        NodeCommand::Join { seeds } => join(&node, &seeds, is_json).await,
+        NodeCommand::Bootstrap => bootstrap(&node, is_json).await,
+        NodeCommand::Leave => leave::leave(&node, is_json).await,
+        NodeCommand::ForceLeave { name } => force_leave(&node, &name, is_json).await,
+        NodeCommand::Tags(change) => change_tags(&node, change, is_json).await,
+        NodeCommand::Drain { off } => set_drained(&node, !off, is_json).await,
+        NodeCommand::Keys(command) => keys::run(&node, command, is_json).await,
+        NodeCommand::Label { label, force } => change_label(&node, &label, force, is_json).await,
+        NodeCommand::Raft(command) => raft::run(&node, command, is_json).await,
+        NodeCommand::Maps(command) => maps::run(&node, command, is_json).await,
+        NodeCommand::Jobs(command) => jobs::run(&node, command, is_json).await,
+        NodeCommand::Sessions { action } => data::sessions(&node, action, is_json).await,
+        NodeCommand::RateLimits(options) => rate_limits::run(&node, options, is_json).await,
+        NodeCommand::Actors(options) => data::actors(&node, options, is_json).await,
+        NodeCommand::Topics(_) => data::topics(&node, is_json).await,
     }
 }
 
-/// Prints the diagnostics for a bug report.
-async fn debug(node: &Client, json: bool) -> Result<(), Failure> {
-    let mut all = json!({});
-    for (name, path) in [
+async fn list_members(
+    node: &Client,
+    filter: &MemberFilter,
+    always_compares: bool,
+    is_json: bool,
+) -> Result<(), Failure> {
+    // With `few`, the node compares the views only in a small cluster.
+    let compare = if always_compares { "always" } else { "few" };
+    let mut response = node.get(&format!("/v1/members?compare={compare}")).await?;
+
+    if let Some(members) = response["members"].as_array_mut() {
+        members.retain(|member| filter.accepts(member));
+    }
+    print_object(&response, is_json, members::describe_members)
+}
+
+async fn why(node: &Client, name: &str, is_json: bool) -> Result<(), Failure> {
+    let path = format!("/v1/members/{}/why?compare=few", percent_encode(name));
+    let response = node.get(&path).await?;
+    print_object(&response, is_json, |response| members::describe_suspicions(name, response))
+}
+
+async fn info(node: &Client, is_json: bool) -> Result<(), Failure> {
+    let response = node.get("/v1/info").await?;
+    print_object(&response, is_json, describe_info)
+}
+
+fn describe_info(info: &Value) -> String {
+    let protocol_note = if info["tcp_only"] == true {
+        " (TCP only)"
+    } else if info["udp_fallback"] == true {
+        " (UDP is blocked; using TCP)"
+    } else {
+        ""
+    };
+    let mut keys = format_names(&info["keys"]);
+    if keys.is_empty() {
+        keys = "none (encryption is off)".to_owned();
+    }
+    let tls_mode = info["tls"].as_str().unwrap_or("unknown");
+
+    let mut fields = vec![
+        ("name", text(&info["node"])),
+        ("address", text(&info["addr"]) + protocol_note),
+        ("state", format!("{} for {}", text(&info["state"]), short_duration(&info["seconds"]))),
+        ("joined", text(&info["join"])),
+        ("members", info["members"].to_string()),
+        ("health", format!("{} (0 is best)", info["health"])),
+        ("label", text(&info["label"])),
+        ("keys", keys),
+        ("tls", sanitize(tls_mode)),
+        ("tags", format_tags(&info["tags"])),
+        ("version", text(&info["version"])),
+    ];
+    if info["probation"].is_string() {
+        fields.push(("flapping", text(&info["probation"])));
+    }
+
+    let rows: Vec<_> = fields.into_iter().map(|(name, value)| vec![name.to_owned(), value]).collect();
+    format_table(&rows)
+}
+
+/// Prints the diagnostics for a bug report. If a section is unavailable, such as the keys of an unencrypted
+/// cluster, its error is printed instead.
+async fn debug(node: &Client, is_json: bool) -> Result<(), Failure> {
+    let json_sections = [
         ("info", "/v1/info"),
         ("members", "/v1/members?compare=few"),
         ("doctor", "/v1/doctor"),
         ("keys", "/v1/keys"),
         ("maps", "/v1/maps"),
         ("actors", "/v1/actors"),
-    ] {
-        // If a section is unavailable, such as the keys of an unencrypted cluster, its error is printed
-        // instead.
-        all[name] = node.get(path).await.unwrap_or_else(|failure| json!({ "error": format!("{failure:?}") }));
-    }
-    for (name, path) in [("metrics", "/metrics"), ("log", "/v1/logs?follow=false")] {
-        let text = node.text(Method::GET, path, Bytes::new()).await;
-        let text = text.unwrap_or_else(|failure| format!("{failure:?}"));
-        // Log lines arrive as server-sent events.
-        let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with("event: "));
-        all[name] = lines.map(|line| line.strip_prefix("data: ").unwrap_or(line)).collect();
-    }
-    print(&if json { all.to_string() } else { format!("{all:#}") })
-}
-
-fn info(answer: &Value) -> String {
-    let keys = names(&answer["keys"]);
-    let protocols = if answer["tcp_only"] == true {
-        " (TCP only)"
-    } else if answer["udp_fallback"] == true {
-        " (UDP is blocked; using TCP)"
-    } else {
-        ""
-    };
-    let rows = [
-        ("name", text(&answer["node"])),
-        ("address", text(&answer["addr"]) + protocols),
-        ("state", format!("{} for {}", text(&answer["state"]), short_duration(&answer["seconds"]))),
-        ("joined", text(&answer["join"])),
-        ("members", answer["members"].to_string()),
-        ("health", format!("{} (0 is best)", answer["health"])),
-        ("label", text(&answer["label"])),
-        ("keys", if keys.is_empty() { "none (encryption is off)".to_owned() } else { keys }),
-        ("tls", answer["tls"].as_str().map_or_else(|| "unknown".to_owned(), sanitize)),
-        ("tags", tags(&answer["tags"])),
-        ("version", text(&answer["version"])),
     ];
-    let probation = answer["probation"].is_string().then(|| ("flapping", text(&answer["probation"])));
-    let rows = rows.into_iter().chain(probation).map(|(name, value)| vec![name.to_owned(), value]);
-    table(&rows.collect::<Vec<_>>())
+    let mut report = json!({});
+    for (section, path) in json_sections {
+        report[section] = match node.get(path).await {
+            Ok(response) => response,
+            Err(failure) => json!({ "error": format!("{failure:?}") }),
+        };
+    }
+
+    let text_sections = [("metrics", "/metrics"), ("log", "/v1/logs?follow=false")];
+    for (section, path) in text_sections {
+        let body = node.get_text(path).await.unwrap_or_else(|failure| format!("{failure:?}"));
+        // Log lines arrive as server-sent events.
+        report[section] = body
+            .lines()
+            .filter(|line| !line.is_empty() && !line.starts_with("event: "))
+            .map(|line| line.strip_prefix("data: ").unwrap_or(line))
+            .collect();
+    }
+
+    let output = if is_json { report.to_string() } else { format!("{report:#}") };
+    print(&output)
 }
 
-fn drained(answer: &Value) -> String {
-    let outcome = if answer["drained"] == false {
+async fn measure_rtt(node: &Client, name: &str, from: Option<&str>, is_json: bool) -> Result<(), Failure> {
+    let mut path = format!("/v1/members/{}/rtt", percent_encode(name));
+    if let Some(from) = from {
+        path += &format!("?from={}", percent_encode(from));
+    }
+    let response = node.get(&path).await?;
+
+    print_object(&response, is_json, describe_rtt)?;
+    if response["answered"] == 0 {
+        return Err(Failure::refused(format!("{name} did not respond")));
+    }
+    Ok(())
+}
+
+fn describe_rtt(response: &Value) -> String {
+    let member = text(&response["member"]);
+    let rtt = match response["rtt_ms"].as_f64() {
+        Some(millis) => format!("{millis:.3} ms"),
+        None => "no response".to_owned(),
+    };
+    format!("{member}: {rtt}, {} of {} pings answered", response["answered"], response["sent"])
+}
+
+async fn join(node: &Client, seeds: &[String], is_json: bool) -> Result<(), Failure> {
+    let response = node.post("/v1/join", &json!({ "seeds": seeds })).await?;
+    print_object(&response, is_json, |response| format!("joined {}", format_names(&response["reached"])))
+}
+
+async fn bootstrap(node: &Client, is_json: bool) -> Result<(), Failure> {
+    let response = node.post("/v1/bootstrap", &json!({})).await?;
+    print_object(&response, is_json, |response| {
+        if response["joined"] == true {
+            format!("the node no longer waits for its seeds; members: {}", response["members"])
+        } else {
+            "the node stops waiting for its seeds after its first attempt to reach them".to_owned()
+        }
+    })
+}
+
+async fn force_leave(node: &Client, name: &str, is_json: bool) -> Result<(), Failure> {
+    let response = node.post("/v1/force-leave", &json!({ "name": name })).await?;
+    print_object(&response, is_json, |_| {
+        format!("{} is marked as left for the whole cluster", sanitize(name))
+    })
+}
+
+async fn change_tags(node: &Client, change: Tags, is_json: bool) -> Result<(), Failure> {
+    let request = match change {
+        Tags::Set { tags } => json!({ "set": BTreeMap::from_iter(tags) }),
+        Tags::Delete { names } => json!({ "delete": names }),
+    };
+    let response = node.post("/v1/tags", &request).await?;
+    print_object(&response, is_json, |response| format_tags(&response["tags"]))
+}
+
+async fn set_drained(node: &Client, is_drained: bool, is_json: bool) -> Result<(), Failure> {
+    let response = node.post("/v1/drain", &json!({ "on": is_drained })).await?;
+    print_object(&response, is_json, describe_drain)
+}
+
+fn describe_drain(response: &Value) -> String {
+    let outcome = if response["drained"] == false {
         "the node is no longer drained"
-    } else if answer["saved"] == false {
+    } else if response["saved"] == false {
         "the node is drained, but only until it restarts"
     } else {
         "the node is drained"
@@ -339,23 +401,20 @@ fn drained(answer: &Value) -> String {
     outcome.to_owned()
 }
 
-fn rtt(answer: &Value) -> String {
-    let time = answer["rtt_ms"].as_f64().map_or_else(|| "no response".to_owned(), |ms| format!("{ms:.3} ms"));
-    format!(
-        "{}: {time}, {} of {} pings answered",
-        text(&answer["member"]),
-        answer["answered"],
-        answer["sent"]
-    )
+async fn change_label(node: &Client, label: &str, is_forced: bool, is_json: bool) -> Result<(), Failure> {
+    let path = format!("/v1/label?force={is_forced}");
+    let response = node.post(&path, &json!({ "label": label })).await?;
+    let advice_if_unchanged = "";
+    print_rollout(&response, &format!("the label {label:?}"), advice_if_unchanged, is_json)
 }
 
 /// Percent-encodes a name for use in a URL.
-fn escaped(name: &str) -> String {
-    let escape = |byte: u8| match byte {
+fn percent_encode(name: &str) -> String {
+    let encode_byte = |byte: u8| match byte {
         b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'~' => char::from(byte).to_string(),
         _ => format!("%{byte:02X}"),
     };
-    name.bytes().map(escape).collect()
+    name.bytes().map(encode_byte).collect()
 }
 
 #[cfg(test)]
@@ -364,7 +423,7 @@ mod tests {
 
     #[test]
     fn escaped_name_is_one_path_segment() {
-        assert_eq!(escaped("n1"), "n1");
-        assert_eq!(escaped("../a b?ä"), "%2E%2E%2Fa%20b%3F%C3%A4");
+        assert_eq!(percent_encode("n1"), "n1");
+        assert_eq!(percent_encode("../a b?ä"), "%2E%2E%2Fa%20b%3F%C3%A4");
     }
 }

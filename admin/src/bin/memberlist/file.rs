@@ -8,6 +8,7 @@ use actix_memberlist::tls::{TlsError, TlsUse};
 use actix_memberlist::{BindAddr, Config, Seed, Tls};
 use serde::Deserialize;
 
+/// The contents of the file. The template that `memberlist init` prints describes each setting.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct File {
@@ -31,6 +32,7 @@ pub(crate) struct File {
     pub(crate) cluster: Config,
 }
 
+/// The `[http]` table of the settings file.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Http {
@@ -48,14 +50,16 @@ pub(crate) struct TlsFiles {
     pub(crate) key: PathBuf,
     pub(crate) authorities: PathBuf,
     #[serde(default, rename = "use")]
-    how: Step,
+    migration_step: Step,
 }
 
 /// The steps for migrating a running cluster to TLS. See [`TlsUse`].
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Step {
+    /// Stands for [`TlsUse::Allowed`].
     Heard,
+    /// Stands for [`TlsUse::Preferred`].
     Spoken,
     #[default]
     Required,
@@ -64,7 +68,7 @@ enum Step {
 impl TlsFiles {
     pub(crate) fn read(&self) -> Result<Tls, TlsError> {
         let tls = Tls::from_pem_files(&self.name, &self.certificates, &self.key, &self.authorities)?;
-        tls.set_use(match self.how {
+        tls.set_use(match self.migration_step {
             Step::Heard => TlsUse::Allowed,
             Step::Spoken => TlsUse::Preferred,
             Step::Required => TlsUse::Required,
@@ -74,17 +78,24 @@ impl TlsFiles {
 
     /// Returns the name of the setting that caused the error.
     pub(crate) fn setting_for(&self, error: &TlsError) -> &'static str {
-        let is_about = |path: &Path| match error {
-            TlsError::Read(file, _) | TlsError::Pem(file, _) | TlsError::Unusable(file, _) => file == path,
-            _ => false,
-        };
         match error {
             TlsError::Name(_) => "tls.name",
             TlsError::Key(_) => "tls.key",
             TlsError::NoAuthority | TlsError::Authority(_) => "tls.authorities",
-            _ if is_about(&self.key) => "tls.key",
-            _ if is_about(&self.authorities) => "tls.authorities",
+            TlsError::Read(path, _) | TlsError::Pem(path, _) | TlsError::Unusable(path, _) => {
+                self.setting_for_path(path)
+            }
             _ => "tls.certificates",
+        }
+    }
+
+    fn setting_for_path(&self, path: &Path) -> &'static str {
+        if path == self.key {
+            "tls.key"
+        } else if path == self.authorities {
+            "tls.authorities"
+        } else {
+            "tls.certificates"
         }
     }
 }

@@ -20,6 +20,7 @@ mod tags;
 mod variables;
 
 use client::Target;
+use output::Failure;
 
 /// Run a cluster node, or inspect and manage running nodes
 #[derive(Parser)]
@@ -73,63 +74,78 @@ const TARGET_OPTIONS: [&str; 4] = ["node", "socket", "url", "token_file"];
 
 /// Builds the command-line parser. The help of each command lists only the options that apply to it.
 fn command_line() -> clap::Command {
-    let line = Cli::command()
+    let parser = Cli::command()
         .mut_args(variables::ignore_if_empty)
         .mut_subcommands(|command| command.mut_args(variables::ignore_if_empty));
-    let shared: Vec<_> =
-        line.get_arguments().filter(|arg| TARGET_OPTIONS.contains(&arg.get_id().as_str())).cloned().collect();
-    let own = |command: &str, arg: Arg| match (command, arg.get_id().as_str()) {
-        ("agent", "socket") => {
-            arg.help("Path of the Unix socket on which the agent accepts commands [env: MEMBERLIST_SOCKET]")
-        }
-        ("agent", "token_file") => arg.help(
-            "File that contains the token required for HTTP requests. Alternatively, put the token \
-                in MEMBERLIST_TOKEN",
-        ),
-        _ => arg.hide(true),
-    };
-    let asking = commands::NodeCommand::augment_subcommands(clap::Command::new("ask"));
-    line.mut_subcommands(|command| {
+    let target_options: Vec<_> = parser
+        .get_arguments()
+        .filter(|arg| TARGET_OPTIONS.contains(&arg.get_id().as_str()))
+        .cloned()
+        .collect();
+
+    parser.mut_subcommands(|command| {
         let name = command.get_name().to_owned();
-        if asking.find_subcommand(&name).is_some() {
+        let contacts_node = commands::NodeCommand::has_subcommand(&name);
+        if contacts_node {
             return command;
         }
-        command.args(shared.iter().map(|arg| own(&name, arg.clone())))
+        // A subcommand's own copy of an option takes precedence over the global option.
+        let overrides = target_options.iter().map(|option| adapt_help(&name, option.clone()));
+        command.args(overrides)
     })
 }
 
-fn main() -> ExitCode {
-    let read = command_line().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches));
-    let Cli { target, json, command } = read.unwrap_or_else(|error| exit_without_secrets(&error));
-    let misplaced = match &command {
-        Command::Node(_) => Ok(()),
-        command => target.check_unused(matches!(command, Command::Agent(_))),
-    };
-    if let Err(failure) = misplaced {
-        return failure.report(json);
-    }
-    let target = target.with_environment();
-    let done = match command {
-        Command::Agent(options) => actix::System::new().block_on(agent::run(*options, target, json)),
-        Command::Check { file } => check::check(&file, json),
-        Command::Init => output::print(include_str!("../../../deploy/memberlist.toml")),
-        Command::Rules => output::print(include_str!("../../../deploy/rules.yaml")),
-        Command::Dashboard => output::print(include_str!("../../../deploy/dashboard.json")),
-        Command::Keygen { file } => commands::keygen(file.as_deref(), json),
-        Command::Completions { shell } => {
-            let mut script = Vec::new();
-            clap_complete::generate(shell, &mut command_line(), "memberlist", &mut script);
-            output::print(&String::from_utf8_lossy(&script))
-        }
-        Command::Node(ask) => actix::System::new().block_on(commands::run(ask, &target, json)),
-    };
-    match done {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => failure.report(json),
+/// Hides one of the [`TARGET_OPTIONS`] from a command that does not contact a node. The agent has its own meaning
+/// for two of them, so these get another description instead.
+fn adapt_help(command: &str, option: Arg) -> Arg {
+    match (command, option.get_id().as_str()) {
+        ("agent", "socket") => option
+            .help("Path of the Unix socket on which the agent accepts commands [env: MEMBERLIST_SOCKET]"),
+        ("agent", "token_file") => option.help(
+            "File that contains the token required for HTTP requests. Alternatively, put the token \
+                in MEMBERLIST_TOKEN",
+        ),
+        _ => option.hide(true),
     }
 }
 
-/// clap quotes an invalid value, which may be a key that was put into the wrong option or variable.
+fn main() -> ExitCode {
+    let parsed = command_line().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches));
+    let Cli { target, json: is_json, command } = parsed.unwrap_or_else(|error| exit_without_secrets(&error));
+
+    match run(command, target, is_json) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(failure) => failure.report(is_json),
+    }
+}
+
+fn run(command: Command, target: Target, is_json: bool) -> Result<(), Failure> {
+    if !matches!(command, Command::Node(_)) {
+        let allows_socket = matches!(command, Command::Agent(_));
+        target.check_unused(allows_socket)?;
+    }
+    let target = target.with_environment();
+
+    match command {
+        Command::Agent(options) => actix::System::new().block_on(agent::run(*options, target, is_json)),
+        Command::Check { file } => check::check(&file, is_json),
+        Command::Init => output::print(include_str!("../../../deploy/memberlist.toml")),
+        Command::Rules => output::print(include_str!("../../../deploy/rules.yaml")),
+        Command::Dashboard => output::print(include_str!("../../../deploy/dashboard.json")),
+        Command::Keygen { file } => commands::keygen(file.as_deref(), is_json),
+        Command::Completions { shell } => print_completions(shell),
+        Command::Node(command) => actix::System::new().block_on(commands::run(command, &target, is_json)),
+    }
+}
+
+fn print_completions(shell: clap_complete::Shell) -> Result<(), Failure> {
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut command_line(), "memberlist", &mut script);
+    output::print(&String::from_utf8_lossy(&script))
+}
+
+/// Prints clap's error or help, and exits. clap quotes an invalid value, which may be a key that was put into the
+/// wrong option or variable, so such a value is redacted.
 fn exit_without_secrets(error: &clap::Error) -> ! {
     let text = error.to_string();
     let redacted = actix_memberlist::without_secrets(&text);
@@ -146,13 +162,19 @@ mod tests {
 
     /// Returns the long options in a command's help.
     fn listed(command: &str) -> Vec<String> {
-        let mut line = command_line();
-        line.build();
-        let help = line.find_subcommand_mut(command).unwrap().render_help().to_string();
-        let words = help
-            .lines()
-            .filter_map(|line| line.trim_start().strip_prefix("--").or(line.split(", --").nth(1)));
-        words.map(|line| line.split([' ', '\n']).next().unwrap().to_owned()).collect()
+        let mut parser = command_line();
+        parser.build();
+        let help = parser.find_subcommand_mut(command).unwrap().render_help().to_string();
+
+        let mut options = Vec::new();
+        for line in help.lines() {
+            // An option's line starts with `--long` or with `-s, --long`.
+            let after_dashes = line.trim_start().strip_prefix("--").or(line.split(", --").nth(1));
+            if let Some(rest) = after_dashes {
+                options.push(rest.split(' ').next().unwrap().to_owned());
+            }
+        }
+        options
     }
 
     #[test]

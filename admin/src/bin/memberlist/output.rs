@@ -1,4 +1,7 @@
 //! Output formatting and exit statuses.
+//!
+//! A node responds in JSON. A command prints that JSON if `--json` is given, and otherwise formats it with the
+//! functions in this module. They treat a missing field as empty or zero, because the node may run another version.
 
 use std::fmt;
 use std::io::{ErrorKind, Write};
@@ -8,7 +11,10 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 /// The width up to which a column is aligned, so that one long cell does not widen all rows.
-const MAX_PADDED: usize = 200;
+const MAX_COLUMN_WIDTH: usize = 200;
+
+/// The units for sizes, largest first, each with its number of bytes.
+const SIZE_UNITS: [(&str, u64); 3] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
 
 /// The reason why a command failed.
 #[derive(Debug)]
@@ -43,7 +49,7 @@ impl Failure {
     }
 
     /// Prints the reason for the failure to standard error, and returns the exit status for the process.
-    pub(crate) fn report(self, json: bool) -> ExitCode {
+    pub(crate) fn report(self, is_json: bool) -> ExitCode {
         let (code, why) = match self {
             Self::Refused(why) => (1, why),
             Self::Usage(why) => (2, why),
@@ -51,7 +57,7 @@ impl Failure {
             Self::Unhealthy => return ExitCode::FAILURE,
             Self::StdoutClosed => return ExitCode::SUCCESS,
         };
-        let line = if json { json!({ "error": why }).to_string() } else { sanitize(&why) };
+        let line = if is_json { json!({ "error": why }).to_string() } else { sanitize(&why) };
         // Ignore a write error, because there is nowhere left to report it.
         let _ = writeln!(std::io::stderr(), "{line}");
         ExitCode::from(code)
@@ -61,8 +67,8 @@ impl Failure {
 /// Prints a string with exactly one trailing newline.
 pub(crate) fn print(text: &str) -> Result<(), Failure> {
     let mut stdout = std::io::stdout().lock();
-    let printed = writeln!(stdout, "{}", text.trim_end_matches('\n')).and_then(|()| stdout.flush());
-    printed.map_err(|error| match error.kind() {
+    let result = writeln!(stdout, "{}", text.trim_end_matches('\n')).and_then(|()| stdout.flush());
+    result.map_err(|error| match error.kind() {
         ErrorKind::BrokenPipe => Failure::StdoutClosed,
         _ => Failure::refused(format!("cannot write to standard output: {error}")),
     })
@@ -71,82 +77,129 @@ pub(crate) fn print(text: &str) -> Result<(), Failure> {
 /// Prints an object as one line of JSON, or as the text that `to_text` returns.
 pub(crate) fn print_object(
     object: &Value,
-    json: bool,
+    is_json: bool,
     to_text: impl FnOnce(&Value) -> String,
 ) -> Result<(), Failure> {
-    if json { print_json(&object.to_string()) } else { print(&to_text(object)) }
+    if is_json { print_json(&object.to_string()) } else { print(&to_text(object)) }
 }
 
 /// Prints JSON text. The characters that JSON allows in a string, but that could control the terminal, are escaped.
 pub(crate) fn print_json(json: &str) -> Result<(), Failure> {
-    let mut out = String::with_capacity(json.len());
-    for c in json.chars() {
-        if c > '~' && is_unsafe(c) { out += &format!("\\u{:04x}", u32::from(c)) } else { out.push(c) }
+    let mut escaped = String::with_capacity(json.len());
+    for character in json.chars() {
+        // The control characters below `~` are already escaped in a JSON string, and are whitespace outside of it.
+        if character > '~' && can_control_terminal(character) {
+            escaped += &format!("\\u{:04x}", u32::from(character));
+        } else {
+            escaped.push(character);
+        }
     }
-    print(&out)
-}
-
-/// Returns whether a character is a control character or changes the direction of the text.
-fn is_unsafe(c: char) -> bool {
-    c.is_control() && c != '\n' || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+    print(&escaped)
 }
 
 /// Escapes control characters, so that a string from a node cannot control the terminal.
 pub(crate) fn sanitize(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for c in text.chars() {
-        if is_unsafe(c) { out.extend(c.escape_default()) } else { out.push(c) }
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
+        if can_control_terminal(character) {
+            escaped.extend(character.escape_default());
+        } else {
+            escaped.push(character);
+        }
     }
-    out
+    escaped
+}
+
+fn can_control_terminal(character: char) -> bool {
+    let is_control = character.is_control() && character != '\n';
+    let changes_text_direction = matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    is_control || changes_text_direction
+}
+
+/// Escapes control characters and line breaks.
+pub(crate) fn sanitize_line(text: &str) -> String {
+    sanitize(text).replace('\n', "\\n")
 }
 
 /// Returns the text of a JSON string value, escaped so that it prints on one line. Returns an empty string if
 /// the value is not a string.
 pub(crate) fn text(field: &Value) -> String {
-    field.as_str().map(|text| sanitize(text).replace('\n', "\\n")).unwrap_or_default()
+    optional_text(field).unwrap_or_default()
+}
+
+/// Like [`text`], but returns `None` if the value is not a string.
+pub(crate) fn optional_text(field: &Value) -> Option<String> {
+    field.as_str().map(sanitize_line)
+}
+
+/// Returns the items of a JSON array, or no items if the value is not an array.
+pub(crate) fn items(array: &Value) -> &[Value] {
+    array.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// Returns the keys and values of a JSON object, or nothing if the value is not an object.
+pub(crate) fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    object.as_object().into_iter().flatten()
 }
 
 /// Formats a list of names, separated by commas.
-pub(crate) fn names(list: &Value) -> String {
-    let names: Vec<_> = list.as_array().into_iter().flatten().map(text).collect();
+pub(crate) fn format_names(list: &Value) -> String {
+    let names: Vec<_> = items(list).iter().map(text).collect();
     names.join(", ")
 }
 
 /// Formats a duration using its two largest units.
 pub(crate) fn short_duration(seconds: &Value) -> String {
-    let seconds = Duration::from_secs(seconds.as_f64().unwrap_or_default() as u64);
-    let all = humantime::format_duration(seconds).to_string().replace("days", "d").replace("day", "d");
-    all.split(' ').take(2).collect::<Vec<_>>().join(" ")
+    let whole_seconds = seconds.as_f64().unwrap_or_default() as u64;
+    let formatted = humantime::format_duration(Duration::from_secs(whole_seconds)).to_string();
+    let abbreviated = formatted.replace("days", "d").replace("day", "d");
+    let largest_units: Vec<_> = abbreviated.split(' ').take(2).collect();
+    largest_units.join(" ")
 }
 
 /// Formats a number of bytes with a binary unit.
-pub(crate) fn size(bytes: &Value) -> String {
+pub(crate) fn format_size(bytes: &Value) -> String {
     let bytes = bytes.as_u64().unwrap_or_default();
-    let unit = [("GiB", 30), ("MiB", 20), ("KiB", 10)].into_iter().find(|(_, bits)| bytes >> bits > 0);
-    unit.map_or_else(
-        || format!("{bytes} B"),
-        |(unit, bits)| format!("{:.1} {unit}", bytes as f64 / f64::from(1 << bits)),
-    )
+    for (unit, unit_size) in SIZE_UNITS {
+        if bytes >= unit_size {
+            return format!("{:.1} {unit}", bytes as f64 / unit_size as f64);
+        }
+    }
+    format!("{bytes} B")
+}
+
+/// Returns the first row of a table.
+pub(crate) fn header_row(titles: &[&str]) -> Vec<String> {
+    titles.iter().map(|title| (*title).to_owned()).collect()
+}
+
+/// Returns the contents of a table's cell, or a dash if the value is unknown.
+pub(crate) fn or_dash(cell: Option<String>) -> String {
+    cell.unwrap_or_else(|| "-".to_owned())
 }
 
 /// Aligns rows in columns.
-pub(crate) fn table(rows: &[Vec<String>]) -> String {
-    let mut widths = Vec::new();
+pub(crate) fn format_table(rows: &[Vec<String>]) -> String {
+    let widths = column_widths(rows);
+    let lines: Vec<_> = rows.iter().map(|row| format_row(row, &widths)).collect();
+    lines.join("\n")
+}
+
+fn column_widths(rows: &[Vec<String>]) -> Vec<usize> {
+    let column_count = rows.iter().map(Vec::len).max().unwrap_or_default();
+    let mut widths = vec![0; column_count];
     for row in rows {
-        widths.resize(row.len().max(widths.len()), 0);
-        widths
-            .iter_mut()
-            .zip(row)
-            .for_each(|(width, cell)| *width = cell.chars().count().min(MAX_PADDED).max(*width));
+        for (column, cell) in row.iter().enumerate() {
+            let cell_width = cell.chars().count().min(MAX_COLUMN_WIDTH);
+            widths[column] = widths[column].max(cell_width);
+        }
     }
-    let line = |row: &Vec<String>| {
-        let pad = |(cell, width): (&String, &usize)| {
-            cell.clone() + &" ".repeat(width.saturating_sub(cell.chars().count()))
-        };
-        let cells = row.iter().zip(&widths).map(pad);
-        cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
-    };
-    rows.iter().map(line).collect::<Vec<_>>().join("\n")
+    widths
+}
+
+fn format_row(row: &[String], widths: &[usize]) -> String {
+    let padded: Vec<_> = row.iter().zip(widths).map(|(cell, &width)| format!("{cell:<width$}")).collect();
+    padded.join("  ").trim_end().to_owned()
 }
 
 #[cfg(test)]
@@ -157,7 +210,7 @@ mod tests {
     fn output_of_a_node_cannot_control_the_terminal() {
         assert_eq!(sanitize("a\u{1b}[2Jb\u{202e}c ä\nd"), "a\\u{1b}[2Jb\\u{202e}c ä\nd");
         assert_eq!(text(&json!("n1\nn2\r")), "n1\\nn2\\r");
-        assert_eq!(names(&json!(["n1", "n2"])), "n1, n2");
+        assert_eq!(format_names(&json!(["n1", "n2"])), "n1, n2");
     }
 
     #[test]
@@ -166,6 +219,6 @@ mod tests {
         let rows = [["NAME", "STATE"], ["äöü-1", "up"], ["b", ""]];
         let rows: Vec<_> =
             rows.iter().map(|row| row.iter().map(|cell| (*cell).to_owned()).collect()).collect();
-        assert_eq!(table(&rows), "NAME   STATE\näöü-1  up\nb");
+        assert_eq!(format_table(&rows), "NAME   STATE\näöü-1  up\nb");
     }
 }

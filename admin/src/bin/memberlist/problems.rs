@@ -1,5 +1,8 @@
 //! Parses an agent's settings file and reports all problems together, each with its line number and a
 //! suggested correction. Messages never include a value that could be a secret.
+//!
+//! serde stops at the first error. To find all problems, the offending setting is removed from the parsed table,
+//! and the rest is deserialized again. A setting's full name includes its table, as in `cluster.probe_interval`.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -8,7 +11,6 @@ use std::path::{Path, PathBuf};
 use actix_memberlist::config::{ConfigError, Preset};
 use actix_memberlist::internal::read_text_file;
 use actix_memberlist::{Config, RestartPolicy, VersionRange, without_secrets};
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use toml::Spanned;
 use toml::de::{DeArray, DeTable, DeValue, Deserializer, Error};
@@ -20,163 +22,243 @@ use crate::startup;
 /// Maximum number of problems reported.
 const MAX_PROBLEMS: usize = 50;
 
-/// Reads a settings file. Returns the valid settings, the raw TOML table, and a list of the problems with the
-/// invalid settings.
-pub(crate) fn read(path: &Path, preset: Option<Preset>) -> Result<(File, toml::Table, Problems), Failure> {
+/// Stands for the name of a setting if the value came from a flag or an environment variable.
+pub(crate) const NOT_IN_FILE: &str = "";
+
+/// The name of the table that contains the settings above the first table header.
+const TOP_LEVEL: &str = "";
+
+const BYTE_ORDER_MARK: char = '\u{feff}';
+
+/// The result of reading a settings file.
+#[derive(Default)]
+pub(crate) struct ParsedFile {
+    /// The valid settings.
+    pub(crate) file: File,
+    /// The contents of the file, including the invalid settings.
+    pub(crate) raw: toml::Table,
+    pub(crate) problems: Problems,
+}
+
+/// Reads a settings file. `preset` overrides the file's preset, but the file's other settings still apply.
+pub(crate) fn read(path: &Path, preset: Option<Preset>) -> Result<ParsedFile, Failure> {
     let text = read_text_file(path)
         .map_err(|error| startup::io_failure(&error, format!("{}: {error}", path.display())))?;
-    let text = text.trim_start_matches('\u{feff}');
-    let (mut table, errors) = DeTable::parse_recoverable(text);
-    let mut problems = Problems::of(path, text, table.get_ref());
-    errors.iter().take(MAX_PROBLEMS).for_each(|error| problems.add_syntax(text, error));
-    let all = toml::Table::deserialize(Deserializer::from(table.clone())).unwrap_or_default();
-    let (mut file, mut preset) = (File::default(), preset);
-    // Remove invalid settings one at a time until the rest deserializes.
+    let text = text.trim_start_matches(BYTE_ORDER_MARK);
+
+    let (table, syntax_errors) = DeTable::parse_recoverable(text);
+    let mut problems = Problems::new(path, text, table.get_ref());
+    for error in syntax_errors.iter().take(MAX_PROBLEMS) {
+        problems.add_syntax_error(text, error);
+    }
+
+    let raw = deserialize(&table).unwrap_or_default();
+    let file = valid_settings(table, preset, &mut problems);
+    Ok(ParsedFile { file, raw, problems })
+}
+
+/// Removes invalid settings one at a time, and records them as problems, until the rest is valid.
+fn valid_settings(
+    mut table: Spanned<DeTable<'_>>,
+    mut preset: Option<Preset>,
+    problems: &mut Problems,
+) -> File {
+    let mut file = File::default();
     loop {
-        let should_continue = match File::deserialize(Deserializer::from(table.clone())) {
-            Err(error) => problems.add_invalid(table.get_mut(), &error),
-            Ok(read) => {
-                file = read;
-                match (preset.take(), file.cluster.validate()) {
-                    // The given preset overrides the file's preset. The file's other settings still apply.
-                    (Some(preset), _) => {
-                        set_preset(table.get_mut(), preset);
-                        true
-                    }
-                    (None, Err(error)) => problems.add_out_of_range(table.get_mut(), &error),
-                    (None, Ok(())) => false,
+        match deserialize(&table) {
+            Ok(deserialized) => file = deserialized,
+            Err(error) => {
+                let should_retry = problems.remove_invalid(table.get_mut(), &error);
+                if should_retry {
+                    continue;
                 }
+                return file;
             }
-        };
-        if !should_continue {
-            break;
+        }
+
+        // The allowed ranges depend on the preset, so the preset is applied before the validation.
+        if let Some(preset) = preset.take() {
+            set_preset(table.get_mut(), preset);
+            continue;
+        }
+
+        let Err(error) = file.cluster.validate() else { return file };
+        let should_retry = problems.remove_out_of_range(table.get_mut(), &error);
+        if !should_retry {
+            return file;
         }
     }
-    Ok((file, all, problems))
+}
+
+fn deserialize<T: DeserializeOwned>(table: &Spanned<DeTable<'_>>) -> Result<T, Error> {
+    T::deserialize(Deserializer::from(table.clone()))
 }
 
 fn set_preset(table: &mut DeTable<'_>, preset: Preset) {
-    let new = |value| Spanned::new(0..0, value);
-    let cluster = table.entry(Spanned::new(0..0, "cluster".into()));
-    if let DeValue::Table(cluster) = cluster.or_insert_with(|| new(DeValue::Table(DeTable::new()))).get_mut()
-    {
+    let empty_table = without_position(DeValue::Table(DeTable::new()));
+    let cluster = table.entry(without_position("cluster".into())).or_insert(empty_table);
+    if let DeValue::Table(cluster) = cluster.get_mut() {
         let name = format!("{preset:?}").to_lowercase();
-        cluster.insert(Spanned::new(0..0, "preset".into()), new(DeValue::String(name.into())));
+        let value = DeValue::String(name.into());
+        cluster.insert(without_position("preset".into()), without_position(value));
     }
+}
+
+/// Wraps a key or a value that is not from the file.
+fn without_position<T>(value: T) -> Spanned<T> {
+    Spanned::new(0..0, value)
+}
+
+#[derive(Debug)]
+struct Problem {
+    /// The line number, or `None` if the problem is not in the file.
+    line: Option<usize>,
+    message: String,
 }
 
 /// The problems found in the settings so far.
 #[derive(Debug, Default)]
 pub(crate) struct Problems {
-    file: PathBuf,
+    path: PathBuf,
     /// The byte offset of each line of the file.
-    lines: Vec<usize>,
-    /// The byte offset of each setting in the file, keyed by the setting's full name, such as
-    /// `cluster.probe_interval`.
-    offsets: BTreeMap<String, usize>,
-    /// The line number and message of each problem. The line is 0 if the problem is not in the file.
-    found: Vec<(usize, String)>,
+    line_offsets: Vec<usize>,
+    /// The byte offset of each setting in the file, by the setting's full name.
+    setting_offsets: BTreeMap<String, usize>,
+    found: Vec<Problem>,
     /// The number of problems in `found` that may end by themselves, such as an I/O error.
-    transient: usize,
+    transient_count: usize,
 }
 
 impl Problems {
-    fn of(file: &Path, text: &str, table: &DeTable<'_>) -> Self {
-        let lines = std::iter::once(0).chain(text.match_indices('\n').map(|(at, _)| at + 1)).collect();
-        let mut offsets = BTreeMap::new();
-        add_offsets(table, "", &mut offsets);
-        Self { file: file.to_owned(), lines, offsets, found: Vec::new(), transient: 0 }
+    fn new(path: &Path, text: &str, table: &DeTable<'_>) -> Self {
+        let mut line_offsets = vec![0];
+        line_offsets.extend(text.match_indices('\n').map(|(offset, _)| offset + 1));
+        let mut setting_offsets = BTreeMap::new();
+        add_offsets(table, "", &mut setting_offsets);
+        Self { path: path.to_owned(), line_offsets, setting_offsets, found: Vec::new(), transient_count: 0 }
     }
 
-    fn line(&self, at: usize) -> usize {
-        self.lines.partition_point(|begin| *begin <= at)
-    }
-
-    /// Records a problem with a setting. Pass an empty `setting` if the value came from a flag or an
-    /// environment variable.
+    /// Records a problem with a setting, which is a full name or [`NOT_IN_FILE`].
     pub(crate) fn add(&mut self, setting: &str, why: impl Display) {
-        match self.offsets.get(setting) {
-            Some(at) => self.found.push((self.line(*at), format!("{}: {why}", display_name(setting)))),
-            None => self.found.push((0, why.to_string())),
-        }
+        let problem = match self.setting_offsets.get(setting) {
+            Some(&offset) => Problem {
+                line: Some(self.line_at(offset)),
+                message: format!("{}: {why}", display_name(setting)),
+            },
+            None => Problem { line: None, message: why.to_string() },
+        };
+        self.found.push(problem);
     }
 
     /// Records a problem that was caused by `error`.
     pub(crate) fn add_io(&mut self, setting: &str, error: &std::io::Error, why: impl Display) {
-        self.transient += usize::from(startup::is_transient(error));
+        if startup::is_transient(error) {
+            self.transient_count += 1;
+        }
         self.add(setting, why);
     }
 
-    /// Returns the value if `read` is `Ok`. Otherwise, records the error as a problem with `setting` and
+    /// Returns the value if `result` is `Ok`. Otherwise, records the error as a problem with `setting` and
     /// returns `None`.
-    pub(crate) fn check<T, E: Display>(&mut self, setting: &str, read: Result<T, E>) -> Option<T> {
-        read.map_err(|why| self.add(setting, why)).ok()
+    pub(crate) fn check<T, E: Display>(&mut self, setting: &str, result: Result<T, E>) -> Option<T> {
+        match result {
+            Ok(value) => Some(value),
+            Err(why) => {
+                self.add(setting, why);
+                None
+            }
+        }
     }
 
-    fn add_syntax(&mut self, text: &str, error: &Error) {
-        let line = self.line(error.span().map_or(0, |span| span.start));
-        if self.found.iter().any(|(known, _)| *known == line) {
+    /// Returns an error that lists all problems, if there are any.
+    pub(crate) fn into_result(mut self) -> Result<(), Failure> {
+        if self.found.is_empty() {
+            return Ok(());
+        }
+
+        self.found.sort_by_key(|problem| problem.line);
+        let mut messages = Vec::new();
+        for problem in self.found.iter().take(MAX_PROBLEMS) {
+            let message = without_secrets(&problem.message);
+            messages.push(match problem.line {
+                Some(line) => format!("{}: line {line}: {message}", self.path.display()),
+                None => message,
+            });
+        }
+
+        let are_all_transient = self.transient_count == self.found.len();
+        Err(startup::failure(are_all_transient, messages.join("\n")))
+    }
+
+    /// Records a syntax error in `text`, unless its line already has a problem.
+    fn add_syntax_error(&mut self, text: &str, error: &Error) {
+        let line = self.line_at(offset_of(error));
+        if self.has_problem_on(line) {
             return;
         }
-        let written = text.lines().nth(line - 1).unwrap_or_default();
-        let (name, value) = written.split_once('=').unwrap_or_default();
-        let (name, value) = (name.trim(), value.trim());
-        let is_known = tables().iter().any(|(_, names)| names.iter().any(|known| known == name));
-        let is_text = !value.is_empty() && !value.starts_with(['"', '\'', '[', '{', '#']);
-        let is_bare = is_text && written.parse::<toml::Table>().is_err();
-        let why = if is_bare { "the value must be quoted" } else { error.message() };
-        let why = if is_known { format!("{name}: {why}") } else { why.to_owned() };
-        self.found.push((line, why));
+        let line_text = text.lines().nth(line - 1).unwrap_or_default();
+        self.found.push(Problem { line: Some(line), message: explain_syntax_error(line_text, error) });
     }
 
     /// Records a deserialization error and removes the offending setting from the TOML table. Returns whether
     /// deserialization should be retried to find more errors.
-    fn add_invalid(&mut self, table: &mut DeTable<'_>, error: &Error) -> bool {
-        let at = error.span().unwrap_or_default().start;
-        let (line, setting) = (self.line(at), remove_at(table, at));
+    fn remove_invalid(&mut self, table: &mut DeTable<'_>, error: &Error) -> bool {
+        let offset = offset_of(error);
+        let line = self.line_at(offset);
+        let Some(setting) = remove_at(table, offset) else {
+            self.found.push(Problem { line: Some(line), message: explain(TOP_LEVEL, error.message()) });
+            return false;
+        };
+
         // Further errors on a line with a syntax error would be misleading.
-        if !self.found.iter().any(|(known, _)| *known == line) || setting.is_none() {
-            let why = explain(setting.as_deref().unwrap_or_default(), error.message());
-            self.found.push((line, why));
+        if !self.has_problem_on(line) {
+            self.found.push(Problem { line: Some(line), message: explain(&setting, error.message()) });
         }
-        setting.is_some() && self.found.len() < MAX_PROBLEMS
+        self.found.len() < MAX_PROBLEMS
     }
 
     /// Records that a cluster setting is out of range and removes the setting from the TOML table. Returns
     /// whether validation should be repeated to find more errors.
-    fn add_out_of_range(&mut self, table: &mut DeTable<'_>, error: &ConfigError) -> bool {
-        // If two settings conflict, the file may contain only one of them, so try every name in the message.
-        let text = error.to_string();
-        let named = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_' && c != '.');
-        let written =
-            named.map(|name| format!("cluster.{name}")).find(|name| self.offsets.contains_key(name));
-        let at = written.and_then(|setting| self.offsets.get(&setting).copied());
-        self.found.push((at.map_or(0, |at| self.line(at)), format!("[cluster] {text}")));
-        at.and_then(|at| remove_at(table, at)).is_some() && self.found.len() < MAX_PROBLEMS
+    fn remove_out_of_range(&mut self, table: &mut DeTable<'_>, error: &ConfigError) -> bool {
+        // If two settings conflict, the file may contain only one of them, so try every word of the message.
+        let message = error.to_string();
+        let is_separator =
+            |character: char| !character.is_ascii_alphanumeric() && !matches!(character, '_' | '.');
+        let offset = message
+            .split(is_separator)
+            .find_map(|word| self.setting_offsets.get(&format!("cluster.{word}")))
+            .copied();
+
+        let line = offset.map(|offset| self.line_at(offset));
+        self.found.push(Problem { line, message: format!("[cluster] {message}") });
+
+        let Some(offset) = offset else { return false };
+        let removed = remove_at(table, offset);
+        removed.is_some() && self.found.len() < MAX_PROBLEMS
     }
 
-    /// Returns an error that lists all problems, if there are any.
-    pub(crate) fn end(mut self) -> Result<(), Failure> {
-        self.found.sort_by_key(|(line, _)| *line);
-        let file = self.file.display();
-        let messages =
-            self.found.iter().take(MAX_PROBLEMS).map(|(line, why)| match (line, without_secrets(why)) {
-                (0, why) => why,
-                (line, why) => format!("{file}: line {line}: {why}"),
-            });
-        let messages: Vec<_> = messages.collect();
-        let is_transient = self.transient == self.found.len();
-        if messages.is_empty() { Ok(()) } else { Err(startup::failure(is_transient, messages.join("\n"))) }
+    /// Returns the number of the line that contains a byte offset. The first line has the number 1.
+    fn line_at(&self, offset: usize) -> usize {
+        self.line_offsets.partition_point(|line_offset| *line_offset <= offset)
+    }
+
+    fn has_problem_on(&self, line: usize) -> bool {
+        self.found.iter().any(|problem| problem.line == Some(line))
     }
 }
 
-fn add_offsets(table: &DeTable<'_>, within: &str, offsets: &mut BTreeMap<String, usize>) {
+fn offset_of(error: &Error) -> usize {
+    error.span().map_or(0, |span| span.start)
+}
+
+/// Adds the byte offset of each setting in `table` and in its nested tables. `prefix` completes their names.
+fn add_offsets(table: &DeTable<'_>, prefix: &str, offsets: &mut BTreeMap<String, usize>) {
     for (name, value) in table.iter() {
-        let full = format!("{within}{}", name.get_ref());
-        if let DeValue::Table(inner) = value.get_ref() {
-            add_offsets(inner, &format!("{full}."), offsets);
+        let full_name = format!("{prefix}{}", name.get_ref());
+        if let DeValue::Table(nested) = value.get_ref() {
+            add_offsets(nested, &format!("{full_name}."), offsets);
         }
-        offsets.insert(full, name.span().start);
+        offsets.insert(full_name, name.span().start);
     }
 }
 
@@ -188,119 +270,178 @@ fn display_name(setting: &str) -> String {
     }
 }
 
-/// Removes from the TOML table the most deeply nested setting that covers byte offset `at` of the file.
+/// Removes from the TOML table the most deeply nested setting or list item that covers a byte offset of the file.
 /// Returns the full name of that setting.
-fn remove_at(table: &mut DeTable<'_>, at: usize) -> Option<String> {
-    let mut found = None;
+fn remove_at(table: &mut DeTable<'_>, offset: usize) -> Option<String> {
     for (name, value) in table.iter_mut() {
-        let is_here = name.span().contains(&at) || value.span().contains(&at);
         match value.get_mut() {
-            DeValue::Table(inner) => {
-                if let Some(inner) = remove_at(inner, at) {
-                    return Some(format!("{}.{inner}", name.get_ref()));
+            DeValue::Table(nested) => {
+                if let Some(nested_name) = remove_at(nested, offset) {
+                    return Some(format!("{}.{nested_name}", name.get_ref()));
                 }
             }
-            DeValue::Array(list) if list.iter().any(|one| one.span().contains(&at)) => {
-                let all = std::mem::replace(list, DeArray::new());
-                *list = all.into_iter().filter(|one| !one.span().contains(&at)).collect();
+            DeValue::Array(list) if list.iter().any(|item| item.span().contains(&offset)) => {
+                let items = std::mem::replace(list, DeArray::new());
+                *list = items.into_iter().filter(|item| !item.span().contains(&offset)).collect();
                 return Some(name.get_ref().to_string());
             }
             _ => {}
         }
-        if is_here {
-            found = Some(name.get_ref().to_string());
-            break;
+
+        if name.span().contains(&offset) || value.span().contains(&offset) {
+            let name = name.get_ref().to_string();
+            table.remove(name.as_str());
+            return Some(name);
         }
     }
-    let name = found?;
-    table.remove(name.as_str());
-    Some(name)
+    None
+}
+
+/// Describes a syntax error on a line. An unknown name is omitted, because it could be a secret.
+fn explain_syntax_error(line: &str, error: &Error) -> String {
+    let (name, value) = line.split_once('=').unwrap_or_default();
+    let name = name.trim();
+    let value = value.trim();
+
+    let is_bare_word = !value.is_empty() && !value.starts_with(['"', '\'', '[', '{', '#']);
+    let needs_quotes = is_bare_word && line.parse::<toml::Table>().is_err();
+    let why = if needs_quotes { "the value must be quoted" } else { error.message() };
+
+    let is_known = known_settings().iter().any(|known| known.name == name);
+    if is_known { format!("{name}: {why}") } else { why.to_owned() }
 }
 
 /// Rewrites a serde error message so that it makes sense to someone who is editing the settings file.
 fn explain(setting: &str, message: &str) -> String {
-    let (table, name) = setting.rsplit_once('.').unwrap_or(("", setting));
     if message.starts_with("unknown field") {
-        return suggest(table, name);
+        let (table, name) = setting.rsplit_once('.').unwrap_or((TOP_LEVEL, setting));
+        return explain_unknown_setting(table, name);
     }
     if let Some(missing) = message.strip_prefix("missing field ") {
-        let names = tables().into_iter().find(|(table, _)| *table == setting).unwrap_or_default().1;
-        return format!("[{setting}] is missing {missing} (fields: {})", names.join(", "));
+        let fields: Vec<_> = known_settings()
+            .into_iter()
+            .filter(|known| known.table == setting)
+            .map(|known| known.name)
+            .collect();
+        return format!("[{setting}] is missing {missing} (fields: {})", fields.join(", "));
     }
-    let place = if setting.is_empty() { String::new() } else { format!("{}: ", display_name(setting)) };
-    let wanted = message.rsplit_once(", expected ").filter(|_| message.starts_with("invalid "));
-    match wanted {
+
+    let prefix = if setting.is_empty() { String::new() } else { format!("{}: ", display_name(setting)) };
+    if message.starts_with("invalid ")
+        && let Some((_, expected_type)) = message.rsplit_once(", expected ")
+    {
         // Do not use serde's message, because it would reveal the value, which could be a secret.
-        Some((_, "a sequence")) => format!("{place}expected a list, such as [\"a\", \"b\"]"),
-        Some((_, "a string" | "path string")) => format!("{place}expected a quoted string"),
-        Some((_, "a boolean")) => format!("{place}expected true or false"),
-        Some((_, "u8" | "u16" | "u32" | "u64" | "usize")) => format!("{place}expected an integer"),
-        Some((_, "a map")) => format!("{place}expected a table, such as [{setting}]"),
-        Some((_, table)) if table.starts_with("struct ") => {
-            format!("{place}expected a table, such as [{setting}]")
-        }
-        Some((_, wanted)) => format!("{place}expected {wanted}"),
-        None => format!("{place}{message}"),
+        return format!("{prefix}expected {}", in_toml_terms(expected_type, setting));
     }
+    format!("{prefix}{message}")
+}
+
+/// Translates serde's description of the type that `setting` must have.
+fn in_toml_terms(expected_type: &str, setting: &str) -> String {
+    if expected_type == "a map" || expected_type.starts_with("struct ") {
+        return format!("a table, such as [{setting}]");
+    }
+    let description = match expected_type {
+        "a sequence" => "a list, such as [\"a\", \"b\"]",
+        "a string" | "path string" => "a quoted string",
+        "a boolean" => "true or false",
+        "u8" | "u16" | "u32" | "u64" | "usize" => "an integer",
+        other => other,
+    };
+    description.to_owned()
 }
 
 /// Returns the error for an unknown setting, with the closest known name as a suggestion.
-fn suggest(within: &str, name: &str) -> String {
-    // Other tools spell settings as `ProbeInterval` or `probe-interval`.
-    let plain = |name: &str| name.replace(['_', '-'], "").to_lowercase();
-    let wanted = plain(name);
-    let distance = |known: &str| match known.strip_suffix("_file") {
-        // Secrets are configured by path, so `key` should be `key_file`.
-        Some(what) if plain(what) == wanted => 0,
-        _ => strsim::osa_distance(&plain(known), &wanted),
-    };
-    let tables = tables();
-    let all =
-        tables.iter().flat_map(|(table, names)| names.iter().map(move |known| (*table, known.as_str())));
-    let near = all.min_by_key(|(table, known)| (distance(known), *table != within));
-    let unknown = match within {
-        "" => format!("unknown field `{name}`"),
+fn explain_unknown_setting(table: &str, name: &str) -> String {
+    let problem = match table {
+        TOP_LEVEL => format!("unknown field `{name}`"),
         table => format!("[{table}] unknown field `{name}`"),
     };
-    let Some((table, known)) = near.filter(|(_, known)| distance(known) <= wanted.chars().count() / 3) else {
-        return format!("{unknown}: run `memberlist init` to see the available settings");
+    let known_settings = known_settings();
+    let Some(closest) = closest_setting(&known_settings, table, name) else {
+        return format!("{problem}: run `memberlist init` to see the available settings");
     };
-    // The name refers to a nested table.
-    if let Some((nested, _)) = tables.iter().find(|(nested, _)| *nested == format!("{table}.{known}")) {
-        return format!("{unknown}: write [{nested}]");
-    }
-    let place = match table {
-        "" => "above the first table".to_owned(),
+
+    let full_name = format!("{}.{}", closest.table, closest.name);
+    let is_nested_table = known_settings.iter().any(|known| known.table == full_name);
+    let place = match closest.table {
+        TOP_LEVEL => "above the first table".to_owned(),
         table => format!("in [{table}]"),
     };
-    match (table == within, known == name) {
-        (true, _) => format!("{unknown}: did you mean `{known}`?"),
-        (false, true) => format!("{unknown}: it belongs {place}"),
-        (false, false) => format!("{unknown}: did you mean `{known}`, which belongs {place}?"),
+
+    if is_nested_table {
+        format!("{problem}: write [{full_name}]")
+    } else if closest.table == table {
+        format!("{problem}: did you mean `{}`?", closest.name)
+    } else if closest.name == name {
+        format!("{problem}: it belongs {place}")
+    } else {
+        format!("{problem}: did you mean `{}`, which belongs {place}?", closest.name)
     }
 }
 
-/// Returns the names of the settings that each table of the settings file accepts. The first entry lists the
-/// top-level settings.
-fn tables() -> [(&'static str, Vec<String>); 6] {
+/// Returns the setting whose name is most similar to `name`, unless more than a third of the characters differ.
+/// In a tie, prefers a setting in `table`.
+fn closest_setting<'a>(
+    known_settings: &'a [KnownSetting],
+    table: &str,
+    name: &str,
+) -> Option<&'a KnownSetting> {
+    let name = normalize(name);
+    let distance = |known: &KnownSetting| match known.name.strip_suffix("_file") {
+        // Secrets are configured by path, so `key` should be `key_file`.
+        Some(stem) if normalize(stem) == name => 0,
+        _ => strsim::osa_distance(&normalize(&known.name), &name),
+    };
+
+    let closest = known_settings.iter().min_by_key(|known| (distance(known), known.table != table))?;
+    let max_distance = name.chars().count() / 3;
+    (distance(closest) <= max_distance).then_some(closest)
+}
+
+/// Removes case and separators, because other tools spell settings as `ProbeInterval` or `probe-interval`.
+fn normalize(name: &str) -> String {
+    name.replace(['_', '-'], "").to_lowercase()
+}
+
+/// A setting that the settings file accepts.
+struct KnownSetting {
+    table: &'static str,
+    name: String,
+}
+
+fn known_settings() -> Vec<KnownSetting> {
+    let names_by_table = [
+        (TOP_LEVEL, field_names::<File>()),
+        ("cluster", cluster_setting_names()),
+        ("cluster.restarts", field_names::<RestartPolicy>()),
+        ("cluster.delegate_version", field_names::<VersionRange>()),
+        ("http", field_names::<Http>()),
+        ("tls", field_names::<TlsFiles>()),
+    ];
+
+    let mut settings = Vec::new();
+    for (table, names) in names_by_table {
+        settings.extend(names.into_iter().map(|name| KnownSetting { table, name }));
+    }
+    settings
+}
+
+fn cluster_setting_names() -> Vec<String> {
     // An optional list is serialized only if it has a value.
-    let cluster = toml::Table::try_from(Config { cidrs_allowed: Some(Vec::new()), ..Config::lan() });
-    let cluster = cluster.into_iter().flat_map(|settings| settings.into_iter().map(|(name, _)| name));
-    [
-        ("", names::<File>()),
-        ("cluster", cluster.chain(["preset".to_owned()]).collect()),
-        ("cluster.restarts", names::<RestartPolicy>()),
-        ("cluster.delegate_version", names::<VersionRange>()),
-        ("http", names::<Http>()),
-        ("tls", names::<TlsFiles>()),
-    ]
+    let config = Config { cidrs_allowed: Some(Vec::new()), ..Config::lan() };
+    let serialized = toml::Table::try_from(config).unwrap_or_default();
+    let mut names: Vec<_> = serialized.keys().cloned().collect();
+    names.push("preset".to_owned());
+    names
 }
 
 /// Returns the field names of a type, taken from serde's error for an unknown field.
-fn names<T: DeserializeOwned>() -> Vec<String> {
-    let error = toml::from_str::<T>("'' = 0").err();
-    let message = error.as_ref().map_or("", Error::message);
-    message.split('`').skip(3).step_by(2).map(str::to_owned).collect()
+fn field_names<T: DeserializeOwned>() -> Vec<String> {
+    let Err(error) = toml::from_str::<T>("'' = 0") else { return Vec::new() };
+    // The message quotes the unknown name in backticks, and then each expected name.
+    let quoted_names = error.message().split('`').skip(1).step_by(2);
+    quoted_names.skip(1).map(str::to_owned).collect()
 }
 
 #[cfg(test)]

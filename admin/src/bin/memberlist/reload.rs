@@ -1,7 +1,9 @@
 //! Reloads an agent's tags, log levels, seeds and certificates on SIGHUP.
 
-use actix_memberlist::{Cluster, Key};
-use toml::Table;
+use std::collections::BTreeSet;
+
+use actix_memberlist::{Cluster, Key, Seed};
+use toml::{Table, Value};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::{Registry, reload};
 
@@ -15,18 +17,23 @@ use crate::tags::{SharedTags, Tags};
 /// The settings that can be reloaded. All other settings require a restart.
 const RELOADABLE: [&str; 5] = ["tags", "log", "join", "tls", "leave_on_terminate"];
 
+/// Replaces the filter of the log on standard error.
+pub(crate) type LogFilterHandle = reload::Handle<Targets, Registry>;
+
 /// The state needed to reload an agent's settings: where the settings come from, and the values that were
 /// last applied.
 pub(crate) struct Reload {
     options: Options,
     target: Target,
-    file: Table,
+    /// The contents of the settings file when the agent started.
+    file_at_start: Table,
     tags: SharedTags,
-    key: Option<Key>,
+    /// The primary key in the settings. The node may use another key.
+    configured_key: Option<Key>,
     seeds: CurrentSeeds,
-    tls: Option<Certificates>,
-    leaves: bool,
-    log: reload::Handle<Targets, Registry>,
+    certificates: Option<Certificates>,
+    leaves_on_terminate: bool,
+    log_filter: LogFilterHandle,
 }
 
 impl Reload {
@@ -34,27 +41,24 @@ impl Reload {
         options: Options,
         target: Target,
         settings: &Settings,
-        log: reload::Handle<Targets, Registry>,
+        log_filter: LogFilterHandle,
     ) -> Self {
-        let Settings { file, key, seeds, tls, leaves, .. } = settings;
-        let (file, tags) = (file.clone(), SharedTags::new(settings.persisted_tags()));
-        let key = key.as_ref().map(|written| written.primary().clone());
         Self {
             options,
             target,
-            file,
-            tags,
-            key,
-            seeds: seeds.clone(),
-            tls: tls.clone(),
-            leaves: *leaves,
-            log,
+            file_at_start: settings.file.clone(),
+            tags: SharedTags::new(settings.persisted_tags()),
+            configured_key: settings.keys.as_ref().map(|keys| keys.primary().clone()),
+            seeds: settings.seeds.clone(),
+            certificates: settings.certificates.clone(),
+            leaves_on_terminate: settings.leaves_on_terminate,
+            log_filter,
         }
     }
 
     /// Returns whether the node leaves the cluster when the agent is terminated.
-    pub(crate) fn leaves(&self) -> bool {
-        self.leaves
+    pub(crate) fn leaves_on_terminate(&self) -> bool {
+        self.leaves_on_terminate
     }
 
     /// Reloads and applies the settings, and logs any changes that require a restart. If the new settings are
@@ -66,60 +70,76 @@ impl Reload {
     }
 
     async fn apply(&mut self, node: &Cluster) -> Result<(), Failure> {
-        let new = Settings::of(self.options.clone(), &self.target)?;
+        let settings = Settings::load(self.options.clone(), &self.target)?;
+
         // Apply the tags first, because they are the only change that the node can reject.
-        self.set_tags(node, new.tags).await?;
-        self.log.reload(new.log).map_err(Failure::refused)?;
-        self.leaves = new.leaves;
-        let seeds = new.seeds.lock().clone();
-        let before = std::mem::replace(&mut *self.seeds.lock(), seeds.clone());
-        if seeds != before && !seeds.is_empty() {
-            let node = node.clone();
-            #[allow(clippy::disallowed_methods, reason = "this task belongs to the CLI, not to the node")]
-            actix::spawn(async move {
-                match node.join_seeds(seeds).await {
-                    Ok(joined) => tracing::info!("contacted the new seeds: {joined}"),
-                    Err(error) => tracing::warn!("cannot join the new seeds: {error}"),
-                }
-            });
-        }
-        let mut restart = changed(&self.file, &new.file, "");
-        restart.retain(|name| !RELOADABLE.contains(&name.split('.').next().unwrap_or_default()));
-        match (&mut self.tls, new.tls) {
-            (Some(tls), Some(new)) => tls.replace(new),
+        self.set_tags(node, settings.tags).await?;
+        self.log_filter.reload(settings.log_filter).map_err(Failure::refused)?;
+        self.leaves_on_terminate = settings.leaves_on_terminate;
+        let seeds = settings.seeds.lock().clone();
+        self.set_seeds(node, seeds);
+
+        let mut needs_restart = changed_settings(&self.file_at_start, &settings.file, "");
+        needs_restart.retain(|setting| !is_reloadable(setting));
+        match (&mut self.certificates, settings.certificates) {
+            (Some(current), Some(new)) => current.replace(new),
             (None, None) => {}
-            _ => restart.push("tls".to_owned()),
+            // A reload cannot turn TLS on or off.
+            _ => needs_restart.push("tls".to_owned()),
         }
-        self.warn_if_key_changed(node, new.key.map(|written| written.primary().clone()));
+
+        let key = settings.keys.map(|keys| keys.primary().clone());
+        if let Some(key) = &key {
+            self.warn_if_key_changed(node, key);
+        }
+        self.configured_key = key;
+
         tracing::info!("settings reloaded: {}", RELOADABLE.join(", "));
-        if !restart.is_empty() {
-            tracing::warn!("changed settings require a restart: {}", restart.join(", "));
+        if !needs_restart.is_empty() {
+            tracing::warn!("changed settings require a restart: {}", needs_restart.join(", "));
         }
         Ok(())
     }
 
+    /// Replaces the seeds. If they have changed, contacts them in the background.
+    fn set_seeds(&self, node: &Cluster, seeds: Vec<Seed>) {
+        let previous = std::mem::replace(&mut *self.seeds.lock(), seeds.clone());
+        if seeds == previous || seeds.is_empty() {
+            return;
+        }
+
+        let node = node.clone();
+        #[allow(clippy::disallowed_methods, reason = "this task belongs to the CLI, not to the node")]
+        actix::spawn(async move {
+            match node.join_seeds(seeds).await {
+                Ok(joined) => tracing::info!("contacted the new seeds: {joined}"),
+                Err(error) => tracing::warn!("cannot join the new seeds: {error}"),
+            }
+        });
+    }
+
     /// Reloads the certificates if their files have changed.
     pub(crate) fn renew_certificates(&mut self) {
-        if let Some(certificates) = &mut self.tls {
+        if let Some(certificates) = &mut self.certificates {
             certificates.renew();
         }
     }
 
     /// Logs a warning if the reloaded settings contain a new encryption key that the node does not use for
     /// encryption.
-    fn warn_if_key_changed(&mut self, node: &Cluster, new: Option<Key>) {
-        let used = node.keyring().and_then(|ring| ring.list().into_iter().next());
-        if let (Some(used), Some(new)) = (used, new.as_ref().filter(|new| self.key.as_ref() != Some(*new)))
-            && used != *new
-        {
+    fn warn_if_key_changed(&self, node: &Cluster, reloaded_key: &Key) {
+        let Some(keyring) = node.keyring() else { return };
+        let Some(key_in_use) = keyring.list().into_iter().next() else { return };
+
+        let has_changed = self.configured_key.as_ref() != Some(reloaded_key);
+        if has_changed && key_in_use != *reloaded_key {
             tracing::warn!(
                 "the key file has changed to key {}, but this node still uses key {}; run \
                     `memberlist keys rotate FILE` to switch all nodes",
-                new.id(),
-                used.id()
+                reloaded_key.id(),
+                key_in_use.id()
             );
         }
-        self.key = new;
     }
 
     pub(crate) fn tags(&self) -> &SharedTags {
@@ -133,29 +153,40 @@ impl Reload {
     }
 
     /// Updates the node's tags to reflect the changes in the reloaded settings.
-    async fn set_tags(&mut self, node: &Cluster, settings: Tags) -> Result<(), Failure> {
+    async fn set_tags(&mut self, node: &Cluster, configured: Tags) -> Result<(), Failure> {
         self.save_tags(node);
-        let tags = self.tags.lock().with(&settings);
+        let tags = self.tags.lock().tags_after_reload(&configured);
         if tags != *node.view().local().tags() {
             node.set_tags(tags.clone()).await.map_err(Failure::refused)?;
         }
         // A failure is logged and retried.
-        let _ = self.tags.lock().keep(settings, tags);
+        let _ = self.tags.lock().keep(configured, tags);
         Ok(())
     }
 }
 
-/// Returns the names of the settings whose values differ between `before` and `after`.
-fn changed(before: &Table, after: &Table, within: &str) -> Vec<String> {
-    let names: std::collections::BTreeSet<_> = before.keys().chain(after.keys()).collect();
-    let differ = names.into_iter().filter(|name| before.get(*name) != after.get(*name));
-    let named = differ.flat_map(|name| match (before.get(name), after.get(name)) {
-        (Some(toml::Value::Table(before)), Some(toml::Value::Table(after))) => {
-            changed(before, after, &format!("{within}{name}."))
+/// `setting` is a full name, such as `tls.key`.
+fn is_reloadable(setting: &str) -> bool {
+    let top_level_name = setting.split('.').next().unwrap_or_default();
+    RELOADABLE.contains(&top_level_name)
+}
+
+/// Returns the full names of the settings whose values differ between `before` and `after`. `prefix` is the name
+/// of these tables, followed by a dot, or empty at the top level.
+fn changed_settings(before: &Table, after: &Table, prefix: &str) -> Vec<String> {
+    let names: BTreeSet<_> = before.keys().chain(after.keys()).collect();
+    let mut changed = Vec::new();
+    for name in names {
+        match (before.get(name), after.get(name)) {
+            (old, new) if old == new => {}
+            (Some(Value::Table(old)), Some(Value::Table(new))) => {
+                let nested_prefix = format!("{prefix}{name}.");
+                changed.extend(changed_settings(old, new, &nested_prefix));
+            }
+            _ => changed.push(format!("{prefix}{name}")),
         }
-        _ => vec![format!("{within}{name}")],
-    });
-    named.collect()
+    }
+    changed
 }
 
 #[cfg(test)]
@@ -167,7 +198,7 @@ mod tests {
         let before = "name = \"a\"\n[cluster]\ngossip_nodes = 3\n[tags]\nx = \"1\"".parse().unwrap();
         let after =
             "name = \"a\"\nlog = \"warn\"\n[cluster]\ngossip_nodes = 4\n[tags]\nx = \"1\"".parse().unwrap();
-        assert_eq!(changed(&before, &after, ""), ["cluster.gossip_nodes", "log"]);
-        assert!(changed(&after, &after, "").is_empty());
+        assert_eq!(changed_settings(&before, &after, ""), ["cluster.gossip_nodes", "log"]);
+        assert!(changed_settings(&after, &after, "").is_empty());
     }
 }

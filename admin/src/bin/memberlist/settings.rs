@@ -20,9 +20,9 @@ use tracing_subscriber::filter::Targets;
 
 use crate::certificates::Certificates;
 use crate::client::Target;
-use crate::file::{File, Http};
+use crate::file::{File, Http, TlsFiles};
 use crate::output::Failure;
-use crate::problems::{self, Problems};
+use crate::problems::{self, NOT_IN_FILE, ParsedFile, Problems};
 use crate::seeds::CurrentSeeds;
 use crate::tags::{PersistedTags, Tags};
 use crate::variables;
@@ -30,6 +30,9 @@ use crate::variables;
 /// The default log filter. It shows joins, leaves, deaths and warnings, but only warnings from the web
 /// server.
 const DEFAULT_LOG_FILTER: &str = "info,actix_server=warn";
+
+/// The permission bit that lets all users read a file.
+const WORLD_READABLE: u32 = 0o004;
 
 /// The options of `memberlist agent`.
 #[derive(Args, Clone, Debug, Default)]
@@ -47,7 +50,7 @@ pub(crate) struct Options {
     #[arg(long, env = "MEMBERLIST_ADVERTISE", value_name = "ADDR")]
     advertise: Option<BindAddr>,
     /// Addresses or host names of the seeds; retried for as long as the node runs
-    #[arg(long, env = "MEMBERLIST_JOIN", value_name = "SEEDS", value_parser = seeds)]
+    #[arg(long, env = "MEMBERLIST_JOIN", value_name = "SEEDS", value_parser = parse_seeds)]
     join: Vec<Seeds>,
     /// Cluster label. Nodes with different labels ignore each other
     #[arg(long, env = "MEMBERLIST_LABEL")]
@@ -64,7 +67,7 @@ pub(crate) struct Options {
     #[arg(long, env = "MEMBERLIST_REJOIN_FILE", value_name = "FILE")]
     rejoin_file: Option<PathBuf>,
     /// Tag to advertise to peers
-    #[arg(long, value_name = "NAME=VALUE", value_parser = tag)]
+    #[arg(long, value_name = "NAME=VALUE", value_parser = parse_tag)]
     tag: Vec<(String, String)>,
     /// Timing preset for the network: lan, wan or local
     #[arg(long, env = "MEMBERLIST_PRESET")]
@@ -98,30 +101,31 @@ impl Options {
     }
 
     /// Reads the settings file, if there is one, and applies the options that change its `[cluster]` table.
-    fn read_file(&self) -> Result<(File, toml::Table, Problems), Failure> {
-        let (mut file, table, problems) = match &self.config {
-            Some(path) => problems::read(path, self.preset)?,
-            None => {
-                let cluster = self.preset.unwrap_or_default().into();
-                (File { cluster, ..File::default() }, toml::Table::new(), Problems::default())
-            }
+    fn read_file(&self) -> Result<ParsedFile, Failure> {
+        let mut parsed = if let Some(path) = &self.config {
+            problems::read(path, self.preset)?
+        } else {
+            let cluster = self.preset.unwrap_or_default().into();
+            let file = File { cluster, ..File::default() };
+            ParsedFile { file, ..ParsedFile::default() }
         };
 
         if let Some(dead_retention) = self.dead_retention {
-            file.cluster.dead_retention = dead_retention;
+            parsed.file.cluster.dead_retention = dead_retention;
         }
-        Ok((file, table, problems))
+        Ok(parsed)
     }
 }
 
+/// The seeds in one `--join` option.
 #[derive(Clone, Debug)]
 struct Seeds(Vec<Seed>);
 
-fn seeds(text: &str) -> Result<Seeds, String> {
+fn parse_seeds(text: &str) -> Result<Seeds, String> {
     Seed::list(text).map(Seeds).map_err(|error| error.to_string())
 }
 
-pub(crate) fn tag(text: &str) -> Result<(String, String), &'static str> {
+pub(crate) fn parse_tag(text: &str) -> Result<(String, String), &'static str> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     Ok((name.trim().to_owned(), value.to_owned()))
 }
@@ -134,138 +138,112 @@ pub(crate) struct Addresses {
 }
 
 impl Addresses {
+    fn new(options: &Options, file: &File) -> Self {
+        let default_bind = (Ipv4Addr::LOCALHOST, DEFAULT_PORT).into();
+        Self {
+            bind: option_or_file(&options.bind, &file.bind).unwrap_or(default_bind),
+            advertise: option_or_file(&options.advertise, &file.advertise),
+        }
+    }
+
     /// Returns whether the validity of `setting` depends on DNS or on the addresses of the host's interfaces.
     /// Both may become available after the agent has started.
     pub(crate) fn depends_on_network(&self, setting: &str) -> bool {
-        let is_name = |addr: &BindAddr| matches!(addr.0.host, Host::Name(_));
-        let is_wildcard = matches!(self.bind.0.host, Host::Ip(ip) if ip.is_unspecified());
+        let is_host_name = |BindAddr(addr): &BindAddr| matches!(addr.host, Host::Name(_));
+        let is_wildcard =
+            |BindAddr(addr): &BindAddr| matches!(addr.host, Host::Ip(ip) if ip.is_unspecified());
         match setting {
-            "bind" => is_name(&self.bind),
-            "advertise" | "cidrs_allowed" => {
-                self.advertise.as_ref().map_or(is_wildcard || is_name(&self.bind), is_name)
-            }
+            "bind" => is_host_name(&self.bind),
+            "advertise" | "cidrs_allowed" => match &self.advertise {
+                Some(advertise) => is_host_name(advertise),
+                None => is_wildcard(&self.bind) || is_host_name(&self.bind),
+            },
             _ => false,
         }
     }
 }
 
+/// The effective settings of an agent.
 pub(crate) struct Settings {
     /// The unprocessed contents of the settings file.
     pub(crate) file: toml::Table,
     pub(crate) seeds: CurrentSeeds,
-    pub(crate) tls: Option<Certificates>,
+    pub(crate) certificates: Option<Certificates>,
     pub(crate) tags: Tags,
-    pub(crate) key: Option<WrittenKeys>,
-    pub(crate) leaves: bool,
-    pub(crate) log: Targets,
+    pub(crate) keys: Option<WrittenKeys>,
+    pub(crate) leaves_on_terminate: bool,
+    pub(crate) log_filter: Targets,
+    /// The path of the Unix socket on which the agent accepts commands.
     pub(crate) socket: PathBuf,
+    /// The address on which the agent serves the admin routes over HTTP.
     pub(crate) http: Option<SocketAddr>,
+    /// Who may use the admin routes over HTTP.
     pub(crate) access: Access,
     pub(crate) addresses: Addresses,
     pub(crate) name: String,
     key_file: Option<PathBuf>,
     rejoin_file: Option<PathBuf>,
+    /// A builder with all of the node's settings except its tags.
     builder: ClusterBuilder,
 }
 
 impl Settings {
     /// Reads the settings, or returns an error that lists all problems.
-    pub(crate) fn of(options: Options, target: &Target) -> Result<Self, Failure> {
-        let (settings, problems) = Self::read(options, target)?;
-        problems.end()?;
+    pub(crate) fn load(options: Options, target: &Target) -> Result<Self, Failure> {
+        let (settings, problems) = Self::load_with_problems(options, target)?;
+        problems.into_result()?;
         Ok(settings)
     }
 
     /// Reads the agent's settings. Returns the valid settings, together with a list of the problems with the
     /// invalid settings.
-    pub(crate) fn read(options: Options, target: &Target) -> Result<(Self, Problems), Failure> {
-        let (file, table, mut problems) = options.read_file()?;
-        let name = options
-            .name
-            .or(file.name)
-            .unwrap_or_else(|| gethostname::gethostname().to_string_lossy().into_owned());
-        let mut tags = file.tags;
-        tags.extend(options.tag);
-        let mut join: Vec<Seed> = options.join.into_iter().flat_map(|Seeds(seeds)| seeds).collect();
-        if join.is_empty() {
-            join = file.join;
-        }
-        let file_of_key = ("key_file", file.key_file.as_deref());
-        let key =
-            secret::<WrittenKeys>(options.key_file.as_deref(), "MEMBERLIST_KEY", file_of_key, &mut problems)
-                .flatten();
-        let key_file = options.key_file.or(file.key_file);
-        let (http, access) = http(options.http, file.http, target, &mut problems);
+    pub(crate) fn load_with_problems(options: Options, target: &Target) -> Result<(Self, Problems), Failure> {
+        let ParsedFile { file, raw, mut problems } = options.read_file()?;
+        let name = option_or_file(&options.name, &file.name).unwrap_or_else(host_name);
+        let addresses = Addresses::new(&options, &file);
+        let seeds = CurrentSeeds::new(choose_seeds(&options, &file));
 
-        let bind = options.bind.or(file.bind).unwrap_or((Ipv4Addr::LOCALHOST, DEFAULT_PORT).into());
-        let addresses = Addresses { bind, advertise: options.advertise.or(file.advertise) };
-        let mut builder = Cluster::builder(&name).config(file.cluster).bind_addr(addresses.bind.clone());
-        builder =
-            builder.label(options.label.or(file.label).unwrap_or_default()).accept_labels(file.accept_labels);
-        if let Some(advertise) = addresses.advertise.clone() {
-            builder = builder.advertise_addr(advertise);
-        }
-        if let Some(written) = &key {
-            builder = builder.keyring(written.keyring());
-        }
-        if let Some(path) = options.keyring_file.or(file.keyring_file) {
-            builder = builder.keyring_file(path);
-        }
-        let rejoin_file = options.rejoin_file.or(file.rejoin_file);
-        if let Some(path) = &rejoin_file {
-            builder = builder.rejoin_file(path);
-        }
-        if options.plaintext || file.plaintext {
-            builder = builder.plaintext();
-        }
-        builder = builder.tcp_only(options.tcp_only.unwrap_or(file.tcp_only));
-        builder = builder.bootstrap(options.bootstrap.unwrap_or(false));
-        let seeds = CurrentSeeds::new(join);
-        let tls = file.tls.and_then(|files| {
-            let add = |error: TlsError| match &error {
-                TlsError::Read(_, cause) => problems.add_io(files.setting_for(&error), cause, &error),
-                _ => problems.add(files.setting_for(&error), &error),
-            };
-            Certificates::read(files.clone()).map_err(add).ok()
-        });
+        // The settings that can have further problems.
+        let keys = read_keys(&options, &file, &mut problems);
+        let (http, access) = read_http_settings(options.http, file.http.as_ref(), target, &mut problems);
+        let certificates = file.tls.as_ref().and_then(|files| read_certificates(files, &mut problems));
+        let log_filter = read_log_filter(&options, &file, &mut problems);
+
+        let mut builder = node_builder(&name, &addresses, keys.as_ref(), &options, &file);
         if !seeds.is_empty() {
             builder = builder.seeds(seeds.clone());
         }
-        if let Some(certificates) = &tls {
+        if let Some(certificates) = &certificates {
             builder = builder.tls(certificates.tls.clone());
         }
-        // An empty value is treated as unset.
-        let is_set = |log: &String| log.split(',').any(|part| !part.trim().is_empty());
-        let (setting, log) = match (options.log.filter(is_set), file.log.filter(is_set)) {
-            (Some(log), _) => ("", log),
-            (None, Some(log)) => ("log", log),
-            (None, None) => ("", DEFAULT_LOG_FILTER.to_owned()),
-        };
-        let log = problems.check(setting, levels(&log));
+
+        let mut tags = file.tags;
+        tags.extend(options.tag);
         let settings = Self {
-            file: table,
+            file: raw,
             seeds,
-            tls,
-            socket: target.socket.clone().or(file.socket).unwrap_or_else(|| sockets::of(&name)),
-            leaves: file.leave_on_terminate.unwrap_or(true),
-            log: log.unwrap_or_default(),
+            certificates,
+            socket: option_or_file(&target.socket, &file.socket).unwrap_or_else(|| sockets::of(&name)),
+            leaves_on_terminate: file.leave_on_terminate.unwrap_or(true),
+            log_filter,
             tags,
-            key,
+            keys,
             http,
             access,
             addresses,
             name,
-            key_file,
-            rejoin_file,
+            key_file: options.key_file.or(file.key_file),
+            rejoin_file: options.rejoin_file.or(file.rejoin_file),
             builder,
         };
         Ok((settings, problems))
     }
 
-    /// Returns the path of the key file if it is world-readable.
-    pub(crate) fn readable_key_file(&self) -> Option<&Path> {
+    /// Returns the path of the key file if all users can read it.
+    pub(crate) fn world_readable_key_file(&self) -> Option<&Path> {
         let path = self.key_file.as_deref()?;
-        std::fs::metadata(path).is_ok_and(|file| file.mode() & 0o004 != 0).then_some(path)
+        let mode = std::fs::metadata(path).ok()?.mode();
+        (mode & WORLD_READABLE != 0).then_some(path)
     }
 
     /// Returns the node's initial tags together with the file that persists them.
@@ -273,77 +251,210 @@ impl Settings {
         PersistedTags::open(&self.name, &self.tags, self.rejoin_file.as_deref())
     }
 
-    pub(crate) fn into_builder(self) -> ClusterBuilder {
-        for_agent(self.builder)
+    /// Returns the builder of a node with these settings, which starts with `tags`.
+    pub(crate) fn into_builder(self, tags: &Tags) -> ClusterBuilder {
+        let mut builder = for_agent(self.builder);
+        for (name, value) in tags {
+            builder = builder.tag(name, value);
+        }
+        builder
     }
 }
 
-/// Reads a secret, such as a key or token. The sources are tried in this order: a file named by a
-/// command-line flag, an environment variable, and a file named in the settings. Returns `None` if no source
-/// is configured, and `Some(None)` if the secret is unreadable or invalid.
-fn secret<T>(
-    flag: Option<&Path>,
-    variable: &str,
-    (setting, file): (&str, Option<&Path>),
-    problems: &mut Problems,
-) -> Option<Option<T>>
-where
-    T: FromStr<Err: Display>,
-{
-    let value = std::env::var(variable).ok().filter(|_| !variables::counts_as_unset(variable.as_ref()));
-    let (setting, from, text) = match (flag, value, file) {
-        (Some(path), ..) => ("", path.display().to_string(), read_text_file(path)),
-        (None, Some(secret), _) => ("", variable.to_owned(), Ok(secret.into())),
-        (None, None, Some(path)) => (setting, path.display().to_string(), read_text_file(path)),
-        (None, None, None) => return None,
-    };
-    let text = text.map_err(|error| problems.add_io(setting, &error, format!("{from}: {error}"))).ok();
-    Some(
-        text.and_then(|text| {
-            problems.check(setting, text.parse().map_err(|error| format!("{from}: {error}")))
-        }),
-    )
+/// Returns the value of a flag or a variable, or else the value in the settings file.
+fn option_or_file<T: Clone>(option: &Option<T>, file_setting: &Option<T>) -> Option<T> {
+    option.as_ref().or(file_setting.as_ref()).cloned()
 }
 
-/// Returns the HTTP address of the admin routes and their access policy.
-fn http(
+fn host_name() -> String {
+    gethostname::gethostname().to_string_lossy().into_owned()
+}
+
+fn choose_seeds(options: &Options, file: &File) -> Vec<Seed> {
+    let seeds: Vec<_> = options.join.iter().flat_map(|Seeds(seeds)| seeds).cloned().collect();
+    if seeds.is_empty() { file.join.clone() } else { seeds }
+}
+
+/// Returns a builder with all settings except the seeds, the certificates and the tags.
+fn node_builder(
+    name: &str,
+    addresses: &Addresses,
+    keys: Option<&WrittenKeys>,
+    options: &Options,
+    file: &File,
+) -> ClusterBuilder {
+    let label = option_or_file(&options.label, &file.label).unwrap_or_default();
+    let mut builder = Cluster::builder(name)
+        .config(file.cluster.clone())
+        .bind_addr(addresses.bind.clone())
+        .label(label)
+        .accept_labels(file.accept_labels.clone());
+
+    if let Some(advertise) = &addresses.advertise {
+        builder = builder.advertise_addr(advertise.clone());
+    }
+    if let Some(keys) = keys {
+        builder = builder.keyring(keys.keyring());
+    }
+    if let Some(path) = option_or_file(&options.keyring_file, &file.keyring_file) {
+        builder = builder.keyring_file(path);
+    }
+    if let Some(path) = option_or_file(&options.rejoin_file, &file.rejoin_file) {
+        builder = builder.rejoin_file(path);
+    }
+    if options.plaintext || file.plaintext {
+        builder = builder.plaintext();
+    }
+
+    let is_tcp_only = options.tcp_only.unwrap_or(file.tcp_only);
+    builder.tcp_only(is_tcp_only).bootstrap(options.bootstrap.unwrap_or(false))
+}
+
+/// The places that a secret, such as a key or a token, can come from, in the order of their precedence.
+struct SecretSources<'a> {
+    /// The file that a command-line flag names.
+    flag_path: Option<&'a Path>,
+    /// The name of the environment variable that contains the secret itself.
+    variable: &'a str,
+    /// The file that the settings file names, in the setting called `setting`.
+    setting_path: Option<&'a Path>,
+    setting: &'a str,
+}
+
+enum Secret<T> {
+    /// No source is configured.
+    Unset,
+    /// The secret is unreadable or invalid, which has been recorded as a problem.
+    Invalid,
+    Valid(T),
+}
+
+impl SecretSources<'_> {
+    /// Reads the secret from the first source that is configured.
+    fn read<T: FromStr<Err: Display>>(&self, problems: &mut Problems) -> Secret<T> {
+        let mut setting = NOT_IN_FILE;
+        let (source, contents) = if let Some(path) = self.flag_path {
+            (path.display().to_string(), read_text_file(path))
+        } else if let Ok(value) = std::env::var(self.variable)
+            && !variables::counts_as_unset(self.variable.as_ref())
+        {
+            (self.variable.to_owned(), Ok(value.into()))
+        } else if let Some(path) = self.setting_path {
+            setting = self.setting;
+            (path.display().to_string(), read_text_file(path))
+        } else {
+            return Secret::Unset;
+        };
+
+        match contents.map(|text| text.parse()) {
+            Ok(Ok(secret)) => return Secret::Valid(secret),
+            Ok(Err(parse_error)) => problems.add(setting, format!("{source}: {parse_error}")),
+            Err(io_error) => problems.add_io(setting, &io_error, format!("{source}: {io_error}")),
+        }
+        Secret::Invalid
+    }
+}
+
+fn read_keys(options: &Options, file: &File, problems: &mut Problems) -> Option<WrittenKeys> {
+    let sources = SecretSources {
+        flag_path: options.key_file.as_deref(),
+        variable: "MEMBERLIST_KEY",
+        setting_path: file.key_file.as_deref(),
+        setting: "key_file",
+    };
+    match sources.read(problems) {
+        Secret::Valid(keys) => Some(keys),
+        Secret::Unset | Secret::Invalid => None,
+    }
+}
+
+/// Returns the HTTP address of the admin routes and their access policy. `flag` is the value of `--http`, and
+/// `table` is the `[http]` table of the settings file.
+fn read_http_settings(
     flag: Option<SocketAddr>,
-    file: Option<Http>,
+    table: Option<&Http>,
     target: &Target,
     problems: &mut Problems,
 ) -> (Option<SocketAddr>, Access) {
-    let (bind, token_file) = file.map_or((None, None), |http| (Some(http.bind), http.token_file));
-    let file = ("http.token_file", token_file.as_deref());
-    let token = secret::<Token>(target.token_file.as_deref(), "MEMBERLIST_TOKEN", file, problems);
-    let (setting, addr) = if flag.is_some() { ("", flag) } else { ("http.bind", bind) };
-    if let Some(addr) = addr.filter(|addr| !addr.ip().is_loopback() && token.is_none()) {
+    let sources = SecretSources {
+        flag_path: target.token_file.as_deref(),
+        variable: "MEMBERLIST_TOKEN",
+        setting_path: table.and_then(|table| table.token_file.as_deref()),
+        setting: "http.token_file",
+    };
+    let token = sources.read::<Token>(problems);
+
+    let addr = flag.or(table.map(|table| table.bind));
+    if let Some(addr) = addr
+        && !addr.ip().is_loopback()
+        && matches!(token, Secret::Unset)
+    {
         let why = "a non-loopback address requires a token; set token_file, --token-file or \
                 MEMBERLIST_TOKEN";
-        let from = if flag.is_some() { "--http " } else { "" };
-        problems.add(setting, format!("{from}{addr}: {why}"));
+        if flag.is_some() {
+            problems.add(NOT_IN_FILE, format!("--http {addr}: {why}"));
+        } else {
+            problems.add("http.bind", format!("{addr}: {why}"));
+        }
     }
-    (addr, token.flatten().map_or(Access::Nobody, Access::Token))
+
+    let access = match token {
+        Secret::Valid(token) => Access::Token(token),
+        Secret::Unset | Secret::Invalid => Access::Nobody,
+    };
+    (addr, access)
 }
 
-/// Parses a log filter. Each directive in the filter must be a level or `module=level`. A bare module name is
-/// rejected, because a misspelt level would otherwise be read as a module name and disable all logging.
-fn levels(text: &str) -> Result<Targets, String> {
-    let part = |part: &str| {
-        let (module, level) = part.rsplit_once('=').map_or(("", part), |(module, level)| (module, level));
-        let level = match level.trim().to_lowercase().as_str() {
-            "warning" => "warn".to_owned(),
-            level @ ("off" | "error" | "warn" | "info" | "debug" | "trace") => level.to_owned(),
-            _ => {
-                return Err(format!(
-                    "{part:?} is not a log level; expected off, error, warn, info, debug or trace"
-                ));
-            }
-        };
-        Ok(if module.is_empty() { level } else { format!("{}={level}", module.trim()) })
+fn read_certificates(files: &TlsFiles, problems: &mut Problems) -> Option<Certificates> {
+    let error = match Certificates::read(files.clone()) {
+        Ok(certificates) => return Some(certificates),
+        Err(error) => error,
     };
-    let parts: Result<Vec<_>, _> =
-        text.split(',').map(str::trim).filter(|text| !text.is_empty()).map(part).collect();
-    parts?.join(",").parse().map_err(|error| format!("invalid log filter: {error}"))
+
+    let setting = files.setting_for(&error);
+    match &error {
+        TlsError::Read(_, cause) => problems.add_io(setting, cause, &error),
+        _ => problems.add(setting, &error),
+    }
+    None
+}
+
+fn read_log_filter(options: &Options, file: &File, problems: &mut Problems) -> Targets {
+    // A value without any directive is treated as unset.
+    let has_directive = |filter: &str| filter.split(',').any(|directive| !directive.trim().is_empty());
+    let (setting, filter) = match (options.log.as_deref(), file.log.as_deref()) {
+        (Some(filter), _) if has_directive(filter) => (NOT_IN_FILE, filter),
+        (_, Some(filter)) if has_directive(filter) => ("log", filter),
+        _ => (NOT_IN_FILE, DEFAULT_LOG_FILTER),
+    };
+    problems.check(setting, parse_log_filter(filter)).unwrap_or_default()
+}
+
+/// Parses a log filter, which is a list of directives that are separated by commas.
+fn parse_log_filter(filter: &str) -> Result<Targets, String> {
+    let mut directives = Vec::new();
+    for directive in filter.split(',').map(str::trim) {
+        if !directive.is_empty() {
+            directives.push(normalize_log_directive(directive)?);
+        }
+    }
+    directives.join(",").parse().map_err(|error| format!("invalid log filter: {error}"))
+}
+
+/// A directive must be a level or `module=level`. A bare module name is rejected, because a misspelt level would
+/// otherwise be read as a module name and disable all logging.
+fn normalize_log_directive(directive: &str) -> Result<String, String> {
+    let (module, level) = directive.rsplit_once('=').unwrap_or(("", directive));
+    let level = match level.trim().to_lowercase().as_str() {
+        "warning" => "warn".to_owned(),
+        level @ ("off" | "error" | "warn" | "info" | "debug" | "trace") => level.to_owned(),
+        _ => {
+            return Err(format!(
+                "{directive:?} is not a log level; expected off, error, warn, info, debug or trace"
+            ));
+        }
+    };
+    if module.is_empty() { Ok(level) } else { Ok(format!("{}={level}", module.trim())) }
 }
 
 #[cfg(test)]
@@ -352,12 +463,12 @@ mod tests {
 
     #[test]
     fn log_levels_are_parsed_leniently_and_typos_are_rejected() {
-        assert_eq!(levels("warning").unwrap(), "warn".parse().unwrap());
+        assert_eq!(parse_log_filter("warning").unwrap(), "warn".parse().unwrap());
         assert_eq!(
-            levels(" Info, actix_memberlist=DEBUG ").unwrap(),
+            parse_log_filter(" Info, actix_memberlist=DEBUG ").unwrap(),
             "info,actix_memberlist=debug".parse().unwrap()
         );
-        assert!(levels("verbose").is_err() && levels("actix_memberlist").is_err());
+        assert!(parse_log_filter("verbose").is_err() && parse_log_filter("actix_memberlist").is_err());
     }
 
     #[test]
@@ -365,8 +476,8 @@ mod tests {
         for empty in [None, Some(""), Some(" , ")] {
             let options = Options { log: empty.map(str::to_owned), ..Options::default() };
             assert_eq!(
-                Settings::of(options, &Target::default()).unwrap().log,
-                levels(DEFAULT_LOG_FILTER).unwrap(),
+                Settings::load(options, &Target::default()).unwrap().log_filter,
+                parse_log_filter(DEFAULT_LOG_FILTER).unwrap(),
                 "{empty:?}"
             );
         }

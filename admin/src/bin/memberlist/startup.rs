@@ -26,6 +26,7 @@ pub(crate) fn is_transient(error: &io::Error) -> bool {
     )
 }
 
+/// Returns a failure with exit status 1 if it is transient, and with status 2 otherwise.
 pub(crate) fn failure(is_transient: bool, why: String) -> Failure {
     if is_transient { Failure::Refused(why) } else { Failure::Usage(why) }
 }
@@ -61,11 +62,17 @@ pub(crate) fn node_failure(error: &StartError, addresses: &Addresses) -> Failure
 /// Classifies the text of [`StartError::KeyringFile`]. That released variant cannot gain a field for the I/O
 /// error, so the error number is read from the text.
 fn is_keyring_error_transient(why: &str) -> bool {
-    let number = why.rsplit_once("(os error ").and_then(|(_, rest)| rest.split_once(')')?.0.parse().ok());
-    match number {
+    match os_error_number(why) {
         Some(number) => is_transient(&io::Error::from_raw_os_error(number)),
         None => why.starts_with("cannot be read: timed out"),
     }
+}
+
+/// Extracts the number from a message such as `Permission denied (os error 13)`.
+fn os_error_number(message: &str) -> Option<i32> {
+    let (_, rest) = message.rsplit_once("(os error ")?;
+    let (number, _) = rest.split_once(')')?;
+    number.parse().ok()
 }
 
 #[cfg(test)]

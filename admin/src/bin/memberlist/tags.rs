@@ -13,8 +13,11 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) type Tags = BTreeMap<String, String>;
 
-/// Maximum total size of a node's tags in bytes, including four bytes of overhead per tag.
+/// Maximum total size of a node's tags in bytes, including their overhead.
 const MAX_TAG_BYTES: usize = 512;
+
+/// The bytes that each tag needs in addition to its name and its value.
+const TAG_OVERHEAD: usize = 4;
 
 /// The contents of the tags file.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -59,46 +62,45 @@ impl SharedTags {
 }
 
 impl PersistedTags {
-    /// Loads the tags at startup. The tags file is next to the rejoin file, so tags are persisted only if a
-    /// rejoin file is configured.
-    pub(crate) fn open(node: &str, settings: &Tags, rejoin_file: Option<&Path>) -> Self {
-        let beside = |path: &Path| {
-            let mut name = OsString::from(path);
-            name.push(".tags");
-            FileStore::new(name)
-        };
-        let record = Record { node: node.to_owned(), tags: settings.clone(), settings: settings.clone() };
-        let mut kept = Self { file: rejoin_file.map(beside), record, is_unsaved: false };
-        if let Err(error) = kept.restore(settings) {
-            tracing::warn!("cannot restore the tags set by commands: {}: {error}", kept.place());
+    /// Loads the tags at startup. `configured` has the tags in the settings. The tags file is next to the rejoin
+    /// file, so tags are persisted only if a rejoin file is configured.
+    pub(crate) fn open(node: &str, configured: &Tags, rejoin_file: Option<&Path>) -> Self {
+        let record = Record { node: node.to_owned(), tags: configured.clone(), settings: configured.clone() };
+        let mut persisted = Self { file: rejoin_file.map(tags_file_next_to), record, is_unsaved: false };
+        if let Err(error) = persisted.restore(configured) {
+            tracing::warn!("cannot restore the tags set by commands: {}: {error}", persisted.file_name());
         }
-        kept
+        persisted
     }
 
-    /// Restores the tags from the file.
-    fn restore(&mut self, settings: &Tags) -> io::Result<()> {
-        let Some(text) = self.file.as_mut().map(Store::load).transpose()?.flatten() else { return Ok(()) };
-        let last: Record =
-            toml::from_slice(&text).map_err(|error| io::Error::other(error.message().to_owned()))?;
-        if last.node != self.record.node {
-            return Err(io::Error::other(format!("the file belongs to node {:?}", last.node)));
+    /// Restores the tags from the file, if it exists, and applies the changes that the settings have had since.
+    fn restore(&mut self, configured: &Tags) -> io::Result<()> {
+        let Some(file) = &mut self.file else { return Ok(()) };
+        let Some(contents) = file.load()? else { return Ok(()) };
+        let saved: Record =
+            toml::from_slice(&contents).map_err(|error| io::Error::other(error.message().to_owned()))?;
+        if saved.node != self.record.node {
+            return Err(io::Error::other(format!("the file belongs to node {:?}", saved.node)));
         }
-        let tags = changed(&last.settings, settings, last.tags.clone());
-        if tags.iter().map(|(name, value)| name.len() + value.len() + 4).sum::<usize>() > MAX_TAG_BYTES {
+
+        let tags = apply_changes(&saved.settings, configured, saved.tags.clone());
+        let size: usize = tags.iter().map(|(name, value)| name.len() + value.len() + TAG_OVERHEAD).sum();
+        if size > MAX_TAG_BYTES {
             return Err(io::Error::other(format!(
                 "together with the configured tags they exceed {MAX_TAG_BYTES} bytes"
             )));
         }
-        if tags != *settings {
+        if tags != *configured {
             tracing::info!(?tags, "tags set by commands override the settings until they are reverted");
         }
-        self.record = last;
+
+        self.record = saved;
         // A failure is logged and retried.
-        let _ = self.keep(settings.clone(), tags);
+        let _ = self.keep(configured.clone(), tags);
         Ok(())
     }
 
-    fn place(&self) -> String {
+    fn file_name(&self) -> String {
         self.file.as_ref().map(Store::place).unwrap_or_default()
     }
 
@@ -110,9 +112,9 @@ impl PersistedTags {
         &self.record.tags
     }
 
-    /// Returns the tags that the node would have if the tags in its settings were changed to `settings`.
-    pub(crate) fn with(&self, settings: &Tags) -> Tags {
-        changed(&self.record.settings, settings, self.record.tags.clone())
+    /// Returns the tags that the node would have if the tags in its settings were changed to `configured`.
+    pub(crate) fn tags_after_reload(&self, configured: &Tags) -> Tags {
+        apply_changes(&self.record.settings, configured, self.record.tags.clone())
     }
 
     /// Saves `tags` to the tags file if they differ from the last saved tags.
@@ -123,36 +125,57 @@ impl PersistedTags {
         self.keep(self.record.settings.clone(), tags.clone())
     }
 
-    /// Saves the node's effective tags (`tags`) to the tags file, together with the tags that are currently
-    /// configured in the settings (`settings`). Logs the first of consecutive failures.
-    pub(crate) fn keep(&mut self, settings: Tags, tags: Tags) -> io::Result<()> {
-        let record = Record { node: self.record.node.clone(), tags, settings };
+    /// Saves the node's effective tags to the tags file, together with the tags that are currently configured in
+    /// the settings. Logs the first of consecutive failures.
+    pub(crate) fn keep(&mut self, configured: Tags, effective: Tags) -> io::Result<()> {
+        let record = Record { node: self.record.node.clone(), tags: effective, settings: configured };
         if record == self.record && !self.is_unsaved {
             return Ok(());
         }
         self.record = record;
-        let text = toml::to_string(&self.record).map_err(io::Error::other);
-        let saved = self.file.as_mut().map_or(Ok(()), |file| file.save(text?.as_bytes()));
-        let saved = saved.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", self.place())));
-        match (&saved, std::mem::replace(&mut self.is_unsaved, saved.is_err())) {
-            (Err(error), false) => {
+
+        let result = self.write_record();
+        let has_failed_before = self.is_unsaved;
+        self.is_unsaved = result.is_err();
+        match &result {
+            Err(error) if !has_failed_before => {
                 tracing::warn!("cannot save the tags set by commands, so a restart will lose them: {error}");
             }
-            (Ok(()), true) => tracing::info!("saved the tags set by commands after an earlier failure"),
+            Ok(()) if has_failed_before => {
+                tracing::info!("saved the tags set by commands after an earlier failure");
+            }
             _ => {}
         }
-        saved
+        result
+    }
+
+    /// Writes the tags file, if there is one. An error includes the name of the file.
+    fn write_record(&mut self) -> io::Result<()> {
+        let Some(file) = &mut self.file else { return Ok(()) };
+        let serialized = toml::to_string(&self.record).map_err(io::Error::other);
+        let result = serialized.and_then(|text| file.save(text.as_bytes()));
+        result.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", self.file_name())))
     }
 }
 
-/// Compares the previously configured tags (`before`) with the newly configured tags (`settings`), and
-/// applies each difference to `tags`. Tags whose configuration did not change keep their current value.
-fn changed(before: &Tags, settings: &Tags, mut tags: Tags) -> Tags {
-    for name in before.keys().chain(settings.keys()).filter(|name| before.get(*name) != settings.get(*name)) {
-        match settings.get(name) {
-            Some(value) => tags.insert(name.clone(), value.clone()),
-            None => tags.remove(name),
-        };
+fn tags_file_next_to(rejoin_file: &Path) -> FileStore {
+    let mut path = OsString::from(rejoin_file);
+    path.push(".tags");
+    FileStore::new(path)
+}
+
+/// Applies each difference between the previously and the newly configured tags to `tags`. Tags whose
+/// configuration did not change keep their current value.
+fn apply_changes(old_configured: &Tags, new_configured: &Tags, mut tags: Tags) -> Tags {
+    for name in old_configured.keys() {
+        if !new_configured.contains_key(name) {
+            tags.remove(name);
+        }
+    }
+    for (name, value) in new_configured {
+        if old_configured.get(name) != Some(value) {
+            tags.insert(name.clone(), value.clone());
+        }
     }
     tags
 }
@@ -164,7 +187,7 @@ mod tests {
     fn tags(text: &str) -> Tags {
         text.split_whitespace()
             .filter_map(|tag| tag.split_once('='))
-            .map(|(n, v)| (n.into(), v.into()))
+            .map(|(name, value)| (name.into(), value.into()))
             .collect()
     }
 
@@ -178,7 +201,7 @@ mod tests {
             ("zone=x", "drain=true"),
         ] {
             assert_eq!(
-                changed(&tags("role=web zone=x"), &tags(settings), now.clone()),
+                apply_changes(&tags("role=web zone=x"), &tags(settings), now.clone()),
                 tags(expected),
                 "{settings}"
             );
@@ -200,10 +223,12 @@ mod tests {
     fn unusable_tags_file_falls_back_to_the_settings() {
         let rejoin = std::env::temp_dir().join(format!("memberlist-tags-{}", std::process::id()));
         let path = rejoin.with_extension("tags");
-        let (settings, long) = (tags("role=web"), "x".repeat(500));
+        let settings = tags("role=web");
         let open = |node: &str| PersistedTags::open(node, &settings, Some(&rejoin)).record.tags;
         PersistedTags::open("a", &settings, Some(&rejoin)).update(&tags("role=db drain=true")).unwrap();
         assert_eq!((open("a"), open("b")), (tags("role=db drain=true"), settings.clone()));
+
+        let long = "x".repeat(500);
         let too_long = format!("node = 'a'\ntags = {{ x = '{long}' }}\nsettings = {{}}");
         for text in ["", "node = 'a'", "\u{0}\u{ff}", too_long.as_str()] {
             std::fs::write(&path, text).unwrap();

@@ -6,7 +6,7 @@ use std::ffi::OsStr;
 use actix_memberlist::internal::{is_unknown_variable, stray_character};
 use clap::Arg;
 
-/// The variables that an application does not read.
+/// The variables that only the agent reads, and that the library therefore considers unknown.
 const AGENT_ONLY: [&str; 2] = ["MEMBERLIST_CONFIG", "MEMBERLIST_LOG"];
 
 /// An empty label is valid, and an empty key must not turn encryption off.
@@ -21,10 +21,12 @@ const LITERAL: [&str; 5] = [
     "MEMBERLIST_SOCKET",
 ];
 
-/// Compose and Helm pass a variable without a value as an empty string.
+/// Returns whether a variable is set but empty, and should be ignored. Compose and Helm pass a variable without a
+/// value as an empty string.
 pub(crate) fn counts_as_unset(variable: &OsStr) -> bool {
-    var_os(variable).is_some_and(|value| value.is_empty())
-        && !MEANINGFUL_IF_EMPTY.iter().any(|name| *name == variable)
+    let is_empty = var_os(variable).is_some_and(|value| value.is_empty());
+    let is_meaningful_if_empty = MEANINGFUL_IF_EMPTY.iter().any(|name| *name == variable);
+    is_empty && !is_meaningful_if_empty
 }
 
 /// Detaches an option from its variable if the variable counts as unset.
@@ -43,8 +45,10 @@ pub(crate) fn warn_about_mistakes() {
             );
         }
     }
+
     for variable in LITERAL {
-        if let Some(character) = var(variable).ok().as_deref().and_then(stray_character) {
+        let Ok(value) = var(variable) else { continue };
+        if let Some(character) = stray_character(&value) {
             tracing::warn!(variable, ?character, "the value has a quote or whitespace at one end; remove it");
         }
     }

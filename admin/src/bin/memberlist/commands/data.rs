@@ -3,57 +3,73 @@
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::escaped;
+use super::percent_encode;
 use crate::client::Client;
-use crate::output::{Failure, names, print_object, table, text};
+use crate::output::{
+    Failure, entries, format_names, format_table, header_row, items, print_object, sanitize_line, text,
+};
 
-pub(super) fn items<'a>(answer: &'a Value, field: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
-    answer[field].as_array().into_iter().flatten()
-}
-
-/// Formats the items in `field` as a table, or returns `none` if there are no items.
-pub(super) fn rows<const N: usize>(
-    (answer, field): (&Value, &str),
+/// Formats the items in the array `response[field]` as a table, with `to_row` for each item. If there are no items,
+/// the text `if_empty` replaces the table.
+pub(super) fn format_listing<const N: usize>(
+    response: &Value,
+    field: &str,
     header: [&str; N],
-    none: &str,
-    row: impl Fn(&Value) -> [String; N],
+    to_row: fn(&Value) -> [String; N],
+    if_empty: &str,
 ) -> String {
-    let mut rows = vec![header.map(str::to_owned).to_vec()];
-    rows.extend(items(answer, field).map(|item| row(item).to_vec()));
-    with_gaps(if rows.len() > 1 { table(&rows) } else { none.to_owned() }, answer)
+    let listed = items(&response[field]);
+    if listed.is_empty() {
+        return mention_omitted_members(if_empty.to_owned(), response);
+    }
+
+    let mut rows = vec![header_row(&header)];
+    rows.extend(listed.iter().map(|item| to_row(item).to_vec()));
+    mention_omitted_members(format_table(&rows), response)
 }
 
-/// Adds a line about the members that a survey does not cover.
-pub(super) fn with_gaps(mut output: String, answer: &Value) -> String {
-    if items(answer, "missing").next().is_some() {
-        output += &format!("\nnot included, because they did not answer: {}", names(&answer["missing"]));
+/// Adds a line to `output` about the members whose data the response lacks. The contacted node collects that data
+/// from its peers.
+pub(super) fn mention_omitted_members(mut output: String, response: &Value) -> String {
+    let missing = &response["missing"];
+    if !items(missing).is_empty() {
+        output += &format!("\nnot included, because they did not answer: {}", format_names(missing));
     }
-    if let Some(count) = answer["unasked"].as_u64().filter(|count| *count > 0) {
-        output += &format!("\nnot included, because the cluster is too large: {count} members");
+    let unasked_count = response["unasked"].as_u64().unwrap_or_default();
+    if unasked_count > 0 {
+        output += &format!("\nnot included, because the cluster is too large: {unasked_count} members");
     }
     output
 }
 
-/// Removes all items except the one called `name`. Fails if it does not exist.
-pub(super) fn keep_named(answer: &mut Value, field: &str, name: &str) -> Result<(), Failure> {
-    // `maps list` and the like list everything, unless an item has that name.
-    if name == "list" && !items(answer, field).any(|item| item["name"] == name) {
+/// Removes all items from the array `response[field]` except the item called `name`. Fails if it does not exist.
+pub(super) fn retain_named(response: &mut Value, field: &str, name: &str) -> Result<(), Failure> {
+    let all_items = items(&response[field]);
+    let matching: Vec<_> = all_items.iter().filter(|item| item["name"] == name).cloned().collect();
+    if !matching.is_empty() {
+        response[field] = matching.into();
         return Ok(());
     }
 
-    let known: Value = items(answer, field).map(|item| item["name"].clone()).collect();
-    answer[field] = items(answer, field).filter(|item| item["name"] == name).cloned().collect();
-    if items(answer, field).next().is_some() {
+    // `maps list` and the like list everything, unless an item has that name.
+    if name == "list" {
         return Ok(());
     }
-    let known = Some(names(&known)).filter(|known| !known.is_empty()).unwrap_or_else(|| "none".to_owned());
-    Err(Failure::refused(with_gaps(format!("{name:?} is not among the {field} (known: {known})"), answer)))
+
+    let known_names: Vec<_> = all_items.iter().map(|item| text(&item["name"])).collect();
+    let mut known = known_names.join(", ");
+    if known.is_empty() {
+        known = "none".to_owned();
+    }
+    let why = format!("{name:?} is not among the {field} (known: {known})");
+    Err(Failure::refused(mention_omitted_members(why, response)))
 }
 
 /// Formats an object of counts by member, such as `web-1 3, web-2 4`.
-fn by_member(counts: &Value) -> String {
-    let counts = counts.as_object().into_iter().flatten();
-    counts.map(|(member, count)| format!("{} {count}", text(&json!(member)))).collect::<Vec<_>>().join(", ")
+fn format_member_counts(counts: &Value) -> String {
+    let counts: Vec<_> =
+        entries(counts).map(|(member, count)| format!("{} {count}", sanitize_line(member))).collect();
+    counts.join(", ")
 }
 
 #[derive(Subcommand)]
@@ -63,7 +79,7 @@ pub(crate) enum Sessions {
     /// End all sessions that have this value, on all replicas
     End {
         /// A field of the session and its value, such as user=ann. A field that starts with / is a JSON pointer
-        #[arg(value_name = "FIELD=VALUE", value_parser = filter, required_unless_present = "all")]
+        #[arg(value_name = "FIELD=VALUE", value_parser = parse_filter, required_unless_present = "all")]
         filter: Option<(String, String)>,
         /// End every session instead, so that all users must log in again
         #[arg(long, conflicts_with = "filter")]
@@ -71,31 +87,50 @@ pub(crate) enum Sessions {
     },
 }
 
-fn filter(text: &str) -> Result<(String, String), &'static str> {
-    let parts = text.split_once('=').filter(|(field, value)| !field.is_empty() && !value.is_empty());
-    parts
-        .map(|(field, value)| (field.to_owned(), value.to_owned()))
-        .ok_or("expected FIELD=VALUE, such as user=ann")
+fn parse_filter(text: &str) -> Result<(String, String), &'static str> {
+    match text.split_once('=') {
+        Some((field, value)) if !field.is_empty() && !value.is_empty() => {
+            Ok((field.to_owned(), value.to_owned()))
+        }
+        _ => Err("expected FIELD=VALUE, such as user=ann"),
+    }
 }
 
-pub(super) async fn sessions(node: &Client, action: Option<Sessions>, json: bool) -> Result<(), Failure> {
-    let Some(Sessions::End { filter, .. }) = action else {
-        return print_object(&node.get("/v1/sessions").await?, json, |answer| {
-            rows((answer, "stores"), ["STORE", "SESSIONS", "FULL", "EVICTED"], "no session store", |store| {
-                let [sessions, full, evicted] =
-                    ["sessions", "percent_full", "evicted"].map(|key| store[key].to_string());
-                [text(&store["name"]), sessions, format!("{full} %"), evicted]
-            })
-        });
-    };
+pub(super) async fn sessions(node: &Client, action: Option<Sessions>, is_json: bool) -> Result<(), Failure> {
+    match action {
+        None | Some(Sessions::List) => list_session_stores(node, is_json).await,
+        // clap has ensured that `--all` is given if the filter is not.
+        Some(Sessions::End { filter, .. }) => end_sessions(node, filter, is_json).await,
+    }
+}
 
-    let answer = match &filter {
-        Some((field, value)) => {
-            node.post("/v1/sessions/end", &json!({ "field": field, "value": value })).await?
-        }
-        None => node.post("/v1/sessions/end-all", &json!({})).await?,
+async fn list_session_stores(node: &Client, is_json: bool) -> Result<(), Failure> {
+    let response = node.get("/v1/sessions").await?;
+    print_object(&response, is_json, |response| {
+        let header = ["STORE", "SESSIONS", "FULL", "EVICTED"];
+        format_listing(response, "stores", header, session_store_row, "no session store")
+    })
+}
+
+fn session_store_row(store: &Value) -> [String; 4] {
+    [
+        text(&store["name"]),
+        store["sessions"].to_string(),
+        format!("{} %", store["percent_full"]),
+        store["evicted"].to_string(),
+    ]
+}
+
+/// Ends the sessions that have the field and the value in `filter`, or all sessions if there is no filter.
+async fn end_sessions(node: &Client, filter: Option<(String, String)>, is_json: bool) -> Result<(), Failure> {
+    let (path, request) = match &filter {
+        Some((field, value)) => ("/v1/sessions/end", json!({ "field": field, "value": value })),
+        None => ("/v1/sessions/end-all", json!({})),
     };
-    print_object(&answer, json, |answer| match (answer["ended"].as_u64().unwrap_or_default(), &filter) {
+    let response = node.post(path, &request).await?;
+
+    let ended_count = response["ended"].as_u64().unwrap_or_default();
+    print_object(&response, is_json, |_| match (ended_count, &filter) {
         (0, Some((field, _))) => format!("no session has this value in the field {field:?}"),
         (1, _) => "ended 1 session".to_owned(),
         (count, _) => format!("ended {count} sessions"),
@@ -113,41 +148,60 @@ pub(crate) struct Actors {
     delete: bool,
 }
 
-pub(super) async fn actors(node: &Client, options: Actors, json: bool) -> Result<(), Failure> {
-    let Actors { name, key, delete } = options;
-    if let (Some(name), Some(key)) = (&name, key) {
-        if delete {
-            return delete_state(node, name, &key, json).await;
-        }
-        let answer = node.get(&format!("/v1/actors/{}?key={}", escaped(name), escaped(&key))).await?;
-        return print_object(&answer, json, |answer| text(&answer["owner"]));
+pub(super) async fn actors(node: &Client, options: Actors, is_json: bool) -> Result<(), Failure> {
+    match (options.name, options.key) {
+        (Some(name), Some(key)) if options.delete => delete_state(node, &name, &key, is_json).await,
+        (Some(name), Some(key)) => show_owner(node, &name, &key, is_json).await,
+        (name, _) => list_actors(node, name.as_deref(), is_json).await,
+    }
+}
+
+async fn list_actors(node: &Client, name: Option<&str>, is_json: bool) -> Result<(), Failure> {
+    let mut response = node.get("/v1/actors").await?;
+    if let Some(name) = name {
+        retain_named(&mut response, "actors", name)?;
     }
 
-    let mut answer = node.get("/v1/actors").await?;
-    name.map_or(Ok(()), |name| keep_named(&mut answer, "actors", &name))?;
-    print_object(&answer, json, |answer| {
-        rows((answer, "actors"), ["NAME", "KEYS", "AT RISK", "LOST", "HOSTS"], "no keyed actors", |group| {
-            let [keys, at_risk] = ["keys", "states_at_risk"].map(|key| group[key].to_string());
-            [text(&group["name"]), keys, at_risk, lost(group), by_member(&group["hosts"])]
-        })
+    print_object(&response, is_json, |response| {
+        let header = ["NAME", "KEYS", "AT RISK", "LOST", "HOSTS"];
+        format_listing(response, "actors", header, actor_group_row, "no keyed actors")
     })
 }
 
-fn lost(group: &Value) -> String {
-    let states = &group["lost_states"];
-    let share = match group["percent_maybe_lost"].as_u64() {
-        Some(percent @ 1..) => format!("up to {percent} % of the keys"),
-        // A node of version 0.1.4 reports no percentage.
-        None if group["lost_slots"] != 0 => format!("the keys in {} of 1,024 slots", group["lost_slots"]),
-        _ => return states.to_string(),
-    };
-    if *states == 0 { share } else { format!("{states}, and {share}") }
+/// Describes the keyed actors that share a name.
+fn actor_group_row(group: &Value) -> [String; 5] {
+    [
+        text(&group["name"]),
+        group["keys"].to_string(),
+        group["states_at_risk"].to_string(),
+        describe_lost_states(group),
+        format_member_counts(&group["hosts"]),
+    ]
 }
 
-async fn delete_state(node: &Client, name: &str, key: &str, json: bool) -> Result<(), Failure> {
-    let answer = node.post(&format!("/v1/actors/{}/delete", escaped(name)), &json!({ "key": key })).await?;
-    print_object(&answer, json, |answer| {
-        if answer["deleted"] == true {
+/// Formats the number of states that are known to be lost, and the share of the keys whose states may be lost.
+fn describe_lost_states(group: &Value) -> String {
+    let lost_count = &group["lost_states"];
+    let maybe_lost = match group["percent_maybe_lost"].as_u64() {
+        Some(percent @ 1..) => format!("up to {percent} % of the keys"),
+        // A node of version 0.1.4 reports no percentage, but a number of slots, which are groups of keys.
+        None if group["lost_slots"] != 0 => format!("the keys in {} of 1,024 slots", group["lost_slots"]),
+        _ => return lost_count.to_string(),
+    };
+    if *lost_count == 0 { maybe_lost } else { format!("{lost_count}, and {maybe_lost}") }
+}
+
+async fn show_owner(node: &Client, name: &str, key: &str, is_json: bool) -> Result<(), Failure> {
+    let path = format!("/v1/actors/{}?key={}", percent_encode(name), percent_encode(key));
+    let response = node.get(&path).await?;
+    print_object(&response, is_json, |response| text(&response["owner"]))
+}
+
+async fn delete_state(node: &Client, name: &str, key: &str, is_json: bool) -> Result<(), Failure> {
+    let path = format!("/v1/actors/{}/delete", percent_encode(name));
+    let response = node.post(&path, &json!({ "key": key })).await?;
+    print_object(&response, is_json, |response| {
+        if response["deleted"] == true {
             format!("deleted the state of {key:?}")
         } else {
             format!("nothing changed: {key:?} has no state")
@@ -155,25 +209,29 @@ async fn delete_state(node: &Client, name: &str, key: &str, json: bool) -> Resul
     })
 }
 
-pub(super) async fn topics(node: &Client, json: bool) -> Result<(), Failure> {
-    print_object(&node.get("/v1/topics").await?, json, |answer| {
+pub(super) async fn topics(node: &Client, is_json: bool) -> Result<(), Failure> {
+    let response = node.get("/v1/topics").await?;
+    print_object(&response, is_json, |response| {
         let header = ["TOPIC", "KIND", "SUBSCRIBERS", "PER SECOND", "RECEIVED", "MISSED"];
-        rows((answer, "topics"), header, "no topic has subscribers", |topic| {
-            let name =
-                if topic["name"].is_null() { "(other topics)".to_owned() } else { text(&topic["name"]) };
-            let [subscribers, rate, received] =
-                ["subscribers", "per_second", "received"].map(|key| topic[key].to_string());
-            let missed = Some(by_member(&topic["missed"])).filter(|missed| !missed.is_empty());
-            [
-                name,
-                text(&topic["kind"]),
-                subscribers,
-                rate,
-                received,
-                missed.unwrap_or_else(|| "0".to_owned()),
-            ]
-        })
+        format_listing(response, "topics", header, topic_row, "no topic has subscribers")
     })
+}
+
+fn topic_row(topic: &Value) -> [String; 6] {
+    let name = if topic["name"].is_null() { "(other topics)".to_owned() } else { text(&topic["name"]) };
+    let mut missed = format_member_counts(&topic["missed"]);
+    if missed.is_empty() {
+        missed = "0".to_owned();
+    }
+
+    [
+        name,
+        text(&topic["kind"]),
+        topic["subscribers"].to_string(),
+        topic["per_second"].to_string(),
+        topic["received"].to_string(),
+        missed,
+    ]
 }
 
 #[cfg(test)]
@@ -190,7 +248,7 @@ mod tests {
             (0, 105, None, "the keys in 105 of 1,024 slots"),
         ] {
             let group = json!({ "lost_states": states, "lost_slots": slots, "percent_maybe_lost": percent });
-            assert_eq!(lost(&group), expected);
+            assert_eq!(describe_lost_states(&group), expected);
         }
     }
 }

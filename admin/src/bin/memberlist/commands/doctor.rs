@@ -1,76 +1,95 @@
 //! The `doctor` command, which prints the findings for the whole cluster.
+//!
+//! A finding is a problem, and makes the command fail. A hint has the same form, but is only information.
 
 use serde_json::Value;
 
 use crate::client::Client;
-use crate::output::{Failure, names, print_object, short_duration, table, text};
+use crate::output::{
+    Failure, format_names, format_table, items, optional_text, print_object, short_duration, text,
+};
 
 /// Maximum number of reporters that are printed by name.
 const MAX_REPORTERS: u64 = 5;
 
-pub(super) async fn run(node: &Client, json: bool) -> Result<(), Failure> {
-    let answer = node.get("/v1/doctor").await?;
-    print_object(&answer, json, describe)?;
-    match answer["findings"].as_array().map_or(0, Vec::len) {
+pub(super) async fn run(node: &Client, is_json: bool) -> Result<(), Failure> {
+    let diagnosis = node.get("/v1/doctor").await?;
+    print_object(&diagnosis, is_json, describe)?;
+    match items(&diagnosis["findings"]).len() {
         0 => Ok(()),
         1 => Err(Failure::refused("1 finding")),
-        found => Err(Failure::refused(format!("{found} findings"))),
+        count => Err(Failure::refused(format!("{count} findings"))),
     }
 }
 
-fn describe(answer: &Value) -> String {
-    let mut rows = Vec::new();
-    for finding in answer["findings"].as_array().into_iter().flatten() {
-        rows.push(vec![text(&finding["about"]), summary(finding)]);
-        let details = [origin(finding), text(&finding["advice"])];
-        rows.extend(
-            details.into_iter().filter(|line| !line.is_empty()).map(|line| vec![String::new(), line]),
-        );
-    }
-    let findings = if !rows.is_empty() {
-        table(&rows)
-    } else if out_of_service(answer).is_empty() {
+fn describe(diagnosis: &Value) -> String {
+    let findings = items(&diagnosis["findings"]);
+    let mut output = if !findings.is_empty() {
+        findings_table(findings)
+    } else if out_of_service(diagnosis).is_empty() {
         "nothing is wrong".to_owned()
     } else {
         "no findings, but not everything is in service".to_owned()
     };
-    let hints = answer["hints"].as_array().into_iter().flatten();
-    hints.fold(findings, |all, hint| format!("{all}\nhint: {}. {}", summary(hint), text(&hint["advice"])))
+
+    for hint in items(&diagnosis["hints"]) {
+        output += &format!("\nhint: {}. {}", summary(hint), text(&hint["advice"]));
+    }
+    output
+}
+
+/// Formats each finding as its category and its summary, with the details indented below the summary.
+fn findings_table(findings: &[Value]) -> String {
+    let mut rows = Vec::new();
+    for finding in findings {
+        rows.push(vec![text(&finding["about"]), summary(finding)]);
+        for detail in [describe_origin(finding), text(&finding["advice"])] {
+            if !detail.is_empty() {
+                rows.push(vec![String::new(), detail]);
+            }
+        }
+    }
+    format_table(&rows)
 }
 
 /// Returns the hints about replicas and jobs that do no work. A proxy and a lack of backups affect neither.
-pub(super) fn out_of_service(answer: &Value) -> Vec<String> {
-    let hints = answer["hints"].as_array().into_iter().flatten();
-    hints
+pub(super) fn out_of_service(diagnosis: &Value) -> Vec<String> {
+    items(&diagnosis["hints"])
+        .iter()
         .filter(|hint| hint["about"] != "proxy" && hint["about"] != "unprotected_states")
         .map(summary)
         .collect()
 }
 
-/// Returns the description of a finding, which starts with its culprit.
+/// Returns the description of a finding, which starts with the members at fault.
 pub(super) fn summary(finding: &Value) -> String {
-    if finding["summary"].is_string() {
-        return text(&finding["summary"]);
+    if let Some(summary) = optional_text(&finding["summary"]) {
+        return summary;
     }
-    // Version 0.1.2 sends no summary. Its texts of these kinds name the culprits themselves.
-    let is_named =
-        ["cut", "dead", "unreachable", "probation", "silent"].iter().any(|about| finding["about"] == *about);
-    let who = if is_named { String::new() } else { format!("{}: ", text(&finding["at"])) };
-    who + &text(&finding["text"])
+
+    // Version 0.1.2 sends no summary, and only some of its texts name the members at fault.
+    let description = text(&finding["text"]);
+    match finding["about"].as_str() {
+        Some("cut" | "dead" | "unreachable" | "probation" | "silent") => description,
+        _ => format!("{}: {description}", text(&finding["at"])),
+    }
 }
 
-/// Returns when a finding began and which members reported it.
-fn origin(finding: &Value) -> String {
-    let reporters = match finding["reporter_count"].as_u64() {
-        None => return String::new(),
-        Some(..=MAX_REPORTERS) => names(&finding["reporters"]),
-        Some(count) => format!("{count} members"),
+/// Returns when a finding began and which members reported it. The result is empty if the node sends neither.
+fn describe_origin(finding: &Value) -> String {
+    let Some(reporter_count) = finding["reporter_count"].as_u64() else { return String::new() };
+    let reporters = if reporter_count <= MAX_REPORTERS {
+        format_names(&finding["reporters"])
+    } else {
+        format!("{reporter_count} members")
     };
     if finding["since"].is_null() {
         return format!("Reported by {reporters}.");
     }
-    let (age, since) = (short_duration(&finding["seconds"]), text(&finding["since"]));
-    format!("Began {age} ago, at {since}. Reported by {reporters}.")
+
+    let age = short_duration(&finding["seconds"]);
+    let start_time = text(&finding["since"]);
+    format!("Began {age} ago, at {start_time}. Reported by {reporters}.")
 }
 
 #[cfg(test)]

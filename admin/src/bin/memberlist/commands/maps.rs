@@ -1,4 +1,4 @@
-//! The `maps` command.
+//! The `maps` command, which lists the shared maps, and reads and changes those that the application exposes.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -7,16 +7,17 @@ use std::path::{Path, PathBuf};
 
 use actix_memberlist_admin::internal::MAX_MAP_FILE;
 use clap::{Args, Subcommand};
-use hyper::Method;
-use hyper::body::Bytes;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use super::data::{items, keep_named, rows};
-use super::escaped;
+use super::data::{format_listing, retain_named};
+use super::percent_encode;
 use crate::client::Client;
-use crate::output::{Failure, names, print, print_json, print_object, size, table, text};
+use crate::output::{
+    Failure, format_names, format_size, format_table, header_row, items, print, print_json, print_object,
+    sanitize_line, text,
+};
 
 // The usage lines that clap generates lack the map's name.
 const GET_USAGE: &str = "memberlist maps <NAME> get <KEY>";
@@ -89,7 +90,7 @@ impl Action {
     }
 }
 
-/// The answer about one or all entries. A `Value` would round large numbers.
+/// The response about one or all entries. The values stay unparsed, because a `Value` would round large numbers.
 #[derive(Deserialize)]
 struct Contents<'a> {
     #[serde(borrow, default)]
@@ -97,128 +98,187 @@ struct Contents<'a> {
     value: Option<&'a RawValue>,
 }
 
-pub(super) async fn run(node: &Client, Maps { name, action }: Maps, json: bool) -> Result<(), Failure> {
-    let (name, action) = match (name, action) {
-        (Some(name), Some(action)) => (name, action),
-        (None, Some(action)) => {
-            return Err(Failure::usage(format!("name the map first: `{}`", action.usage())));
-        }
-        (name, None) => return list(node, name, json).await,
+pub(super) async fn run(node: &Client, Maps { name, action }: Maps, is_json: bool) -> Result<(), Failure> {
+    let Some(action) = action else { return list(node, name.as_deref(), is_json).await };
+    let Some(name) = name else {
+        return Err(Failure::usage(format!("name the map first: `{}`", action.usage())));
     };
-    let path = format!("/v1/maps/{}", escaped(&name));
-    let answer = match action {
+
+    let map_path = path_of_map(&name);
+    match action {
         Action::Get { key } => {
-            let value = |contents: Contents<'_>| contents.value.map_or_else(|| "null".to_owned(), value_text);
-            return show(node, &format!("{path}?key={}", escaped(&key)), json, value).await;
-        }
-        Action::Export => {
-            return print_json(&node.text(Method::GET, &format!("{path}/export"), Bytes::new()).await?);
+            let path = format!("{map_path}?key={}", percent_encode(&key));
+            print_contents(node, &path, is_json, describe_value).await
         }
         Action::Set { key, value } => {
-            node.post(&format!("{path}/set"), &json!({ "key": key, "value": value })).await?
+            let request = json!({ "key": key, "value": value });
+            let response = node.post(&format!("{map_path}/set"), &request).await?;
+            print_object(&response, is_json, describe_change)
         }
-        Action::Delete { key } => node.post(&format!("{path}/delete"), &json!({ "key": key })).await?,
+        Action::Delete { key } => {
+            let request = json!({ "key": key });
+            let response = node.post(&format!("{map_path}/delete"), &request).await?;
+            print_object(&response, is_json, describe_change)
+        }
+        Action::Export => {
+            let exported = node.get_text(&format!("{map_path}/export")).await?;
+            print_json(&exported)
+        }
         Action::Import { file, replace, dry_run } => {
             let bytes =
-                read(&file).map_err(|error| Failure::usage(format!("{}: {error}", file.display())))?;
+                read_import(&file).map_err(|error| Failure::usage(format!("{}: {error}", file.display())))?;
             // A node of version 0.1.4 refuses this parameter, so it never mistakes a dry run for an import.
             let dry_run = if dry_run { "&dry_run=true" } else { "" };
-            node.ask(Method::POST, &format!("{path}/import?replace={replace}{dry_run}"), bytes.into()).await?
-        }
-    };
-    print_object(&answer, json, change)
-}
-
-async fn list(node: &Client, name: Option<String>, json: bool) -> Result<(), Failure> {
-    let mut answer = node.get("/v1/maps").await?;
-    if let Some(name) = name {
-        keep_named(&mut answer, "maps", &name)?;
-        if answer["maps"][0]["name"] == name && answer["maps"][0]["exposed"] == true {
-            return show(node, &format!("/v1/maps/{}", escaped(&name)), json, entries).await;
+            let path = format!("{map_path}/import?replace={replace}{dry_run}");
+            let response = node.post_bytes(&path, bytes.into()).await?;
+            print_object(&response, is_json, describe_change)
         }
     }
-    print_object(&answer, json, |answer| {
+}
+
+fn path_of_map(name: &str) -> String {
+    format!("/v1/maps/{}", percent_encode(name))
+}
+
+/// Lists all maps, or the map called `name`. If that map is exposed, prints its entries instead.
+async fn list(node: &Client, name: Option<&str>, is_json: bool) -> Result<(), Failure> {
+    let mut response = node.get("/v1/maps").await?;
+    if let Some(name) = name {
+        retain_named(&mut response, "maps", name)?;
+        let map = &response["maps"][0];
+        if map["name"] == name && map["exposed"] == true {
+            return print_contents(node, &path_of_map(name), is_json, describe_entries).await;
+        }
+    }
+
+    print_object(&response, is_json, |response| {
         let header = ["NAME", "ENTRIES", "SIZE", "LIMIT", "FULL", "COPIES", "CONTENTS", ""];
-        rows((answer, "maps"), header, "no shared maps", |map| {
-            [
-                text(&map["name"]),
-                map["entries"].to_string(),
-                size(&map["bytes"]),
-                size(&map["budget"]),
-                format!("{} %", map["percent_full"]),
-                items(map, "holders").count().to_string(),
-                if map["exposed"] == true { "exposed" } else { "private" }.to_owned(),
-                names(&map["problems"]),
-            ]
-        })
+        format_listing(response, "maps", header, map_row, "no shared maps")
     })
 }
 
-async fn show(
-    node: &Client,
-    path: &str,
-    json: bool,
-    to_text: fn(Contents<'_>) -> String,
-) -> Result<(), Failure> {
-    let answer = node.text(Method::GET, path, Bytes::new()).await?;
-    let contents =
-        serde_json::from_str(&answer).map_err(|_| Failure::NoNode("the response is not a map".into()))?;
-    if json { print_json(&answer) } else { print(&to_text(contents)) }
+fn map_row(map: &Value) -> [String; 8] {
+    let visibility = if map["exposed"] == true { "exposed" } else { "private" };
+    [
+        text(&map["name"]),
+        map["entries"].to_string(),
+        format_size(&map["bytes"]),
+        format_size(&map["budget"]),
+        format!("{} %", map["percent_full"]),
+        items(&map["holders"]).len().to_string(),
+        visibility.to_owned(),
+        format_names(&map["problems"]),
+    ]
 }
 
-fn entries(Contents { entries, .. }: Contents<'_>) -> String {
-    let mut rows = vec![vec!["KEY".to_owned(), "VALUE".to_owned()]];
-    rows.extend(entries.into_iter().map(|(key, value)| vec![text(&json!(key)), value_text(value)]));
-    if rows.len() > 1 { table(&rows) } else { "the map is empty".to_owned() }
+async fn print_contents(
+    node: &Client,
+    path: &str,
+    is_json: bool,
+    to_text: fn(Contents<'_>) -> String,
+) -> Result<(), Failure> {
+    let response = node.get_text(path).await?;
+    let contents =
+        serde_json::from_str(&response).map_err(|_| Failure::NoNode("the response is not a map".into()))?;
+    if is_json { print_json(&response) } else { print(&to_text(contents)) }
+}
+
+fn describe_value(contents: Contents<'_>) -> String {
+    match contents.value {
+        Some(value) => format_value(value),
+        None => "null".to_owned(),
+    }
+}
+
+fn describe_entries(contents: Contents<'_>) -> String {
+    if contents.entries.is_empty() {
+        return "the map is empty".to_owned();
+    }
+
+    let mut rows = vec![header_row(&["KEY", "VALUE"])];
+    for (key, value) in contents.entries {
+        rows.push(vec![sanitize_line(&key), format_value(value)]);
+    }
+    format_table(&rows)
 }
 
 /// Formats a value as `set` reads it: a string without quotes, and any other value as JSON.
-fn value_text(value: &RawValue) -> String {
-    text(&serde_json::from_str::<String>(value.get()).unwrap_or_else(|_| value.get().to_owned()).into())
+fn format_value(value: &RawValue) -> String {
+    let json = value.get();
+    match serde_json::from_str::<String>(json) {
+        Ok(string) => sanitize_line(&string),
+        Err(_) => sanitize_line(json),
+    }
 }
 
-fn read(file: &Path) -> io::Result<Vec<u8>> {
+/// Reads a file to import, or standard input if the path is `-`.
+fn read_import(path: &Path) -> io::Result<Vec<u8>> {
     let source: Box<dyn Read> =
-        if file == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(file)?) };
+        if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
+
+    // One byte more than the limit reveals a file that is too large.
     let mut bytes = Vec::new();
-    if source.take(MAX_MAP_FILE as u64 + 1).read_to_end(&mut bytes)? > MAX_MAP_FILE {
+    source.take(MAX_MAP_FILE as u64 + 1).read_to_end(&mut bytes)?;
+    if bytes.len() > MAX_MAP_FILE {
         return Err(io::Error::other(format!("the file is larger than {} MiB", MAX_MAP_FILE >> 20)));
     }
     Ok(bytes)
 }
 
-fn keys(count: u64) -> Option<String> {
-    match count {
-        0 => None,
-        1 => Some("1 key".to_owned()),
-        count => Some(format!("{count} keys")),
+/// Describes the response to `set`, `delete` or `import`.
+fn describe_change(response: &Value) -> String {
+    let mut lines = vec![describe_outcome(response)];
+
+    let unchanged_count = count(response, "unchanged");
+    if unchanged_count > 0 {
+        lines.push(format!("{} already had the value in the file", format_key_count(unchanged_count)));
     }
+    if !items(&response["pending"]).is_empty() {
+        let pending = format_names(&response["pending"]);
+        lines.push(format!("unreachable or not synced, and updated later: {pending}"));
+    }
+
+    let kept_count = count(response, "kept");
+    if kept_count > 0 {
+        let verb = if response["dry_run"] == true { "would keep" } else { "kept" };
+        let keys = format_key_count(kept_count);
+        lines.push(format!("{verb} {keys} that the file lacks; --replace deletes such keys"));
+    }
+    lines.join("\n")
 }
 
-fn change(answer: &Value) -> String {
-    let count = |field: &str| answer[field].as_u64().unwrap_or_default();
-    let is_dry_run = answer["dry_run"] == true;
-    let [deleted, kept] = if is_dry_run { ["delete", "would keep"] } else { ["deleted", "kept"] };
+/// Describes how many keys were set and deleted, and on which replicas.
+fn describe_outcome(response: &Value) -> String {
+    let is_dry_run = response["dry_run"] == true;
+    let set_count = count(response, "written").saturating_sub(count(response, "unchanged"));
+    let deleted_count = count(response, "removed");
 
-    let mut done = Vec::new();
-    done.extend(keys(count("written").saturating_sub(count("unchanged"))).map(|keys| format!("set {keys}")));
-    done.extend(keys(count("removed")).map(|keys| format!("{deleted} {keys}")));
-    let copies: Value = [&answer["node"]].into_iter().chain(items(answer, "confirmed")).cloned().collect();
-    let outcome = match (&*done.join(" and "), is_dry_run) {
-        ("", true) => "nothing would change".to_owned(),
-        ("", false) => "nothing changed".to_owned(),
-        (done, true) => format!("would {done}"),
-        (done, false) => format!("{done} on {}", names(&copies)),
-    };
-
-    let mut lines = vec![outcome];
-    lines.extend(keys(count("unchanged")).map(|keys| format!("{keys} already had the value in the file")));
-    if items(answer, "pending").next().is_some() {
-        lines.push(format!("unreachable or not synced, and updated later: {}", names(&answer["pending"])));
+    let mut changes = Vec::new();
+    if set_count > 0 {
+        changes.push(format!("set {}", format_key_count(set_count)));
     }
-    lines.extend(
-        keys(count("kept"))
-            .map(|keys| format!("{kept} {keys} that the file lacks; --replace deletes such keys")),
-    );
-    lines.join("\n")
+    if deleted_count > 0 {
+        let verb = if is_dry_run { "delete" } else { "deleted" };
+        changes.push(format!("{verb} {}", format_key_count(deleted_count)));
+    }
+    if changes.is_empty() {
+        let outcome = if is_dry_run { "nothing would change" } else { "nothing changed" };
+        return outcome.to_owned();
+    }
+
+    let changes = changes.join(" and ");
+    if is_dry_run {
+        return format!("would {changes}");
+    }
+    let mut replicas = vec![text(&response["node"])];
+    replicas.extend(items(&response["confirmed"]).iter().map(text));
+    format!("{changes} on {}", replicas.join(", "))
+}
+
+fn count(response: &Value, field: &str) -> u64 {
+    response[field].as_u64().unwrap_or_default()
+}
+
+fn format_key_count(count: u64) -> String {
+    if count == 1 { "1 key".to_owned() } else { format!("{count} keys") }
 }

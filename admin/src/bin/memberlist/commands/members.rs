@@ -1,167 +1,292 @@
-//! The text output of the `members` and `why` commands.
+//! The filter and the text output of the `members` and `why` commands.
 
 use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::output::{names, sanitize, short_duration, table, text};
+use crate::output::{
+    entries, format_names, format_table, header_row, items, optional_text, or_dash, sanitize, short_duration,
+    text,
+};
+
+/// Selects members by the options `--state` and `--tag`.
+pub(super) struct MemberFilter {
+    pub(super) state: Option<String>,
+    /// The names and values of the tags that a member must have.
+    pub(super) tags: Vec<(String, String)>,
+}
+
+impl MemberFilter {
+    pub(super) fn accepts(&self, member: &Value) -> bool {
+        if let Some(state) = &self.state {
+            // An unreachable member also matches "suspect".
+            let state = state.to_lowercase();
+            let has_state = member["state"] == state.as_str() || displayed_state(member) == state;
+            if !has_state {
+                return false;
+            }
+        }
+        self.tags.iter().all(|(name, value)| member["tags"][name] == value.as_str())
+    }
+}
 
 /// Returns the membership state to display for a member. The node's JSON represents an unreachable member as
 /// a suspect with an `unreachable` flag, so this function checks that flag first.
-pub(super) fn state_of(member: &Value) -> String {
+pub(super) fn displayed_state(member: &Value) -> String {
     if member["unreachable"] == true { "unreachable".to_owned() } else { text(&member["state"]) }
 }
 
-pub(super) fn members(answer: &Value) -> String {
-    let members: Vec<_> = answer["members"].as_array().into_iter().flatten().collect();
-    let shows_tls = members.iter().filter_map(|member| tls_mode(member)).any(|mode| mode != "off");
-    let tls_cell = |cell: String| shows_tls.then_some(cell);
-    let header = ["NAME", "ADDRESS", "STATE", "FOR", "RTT", "VERSION"].map(str::to_owned).into_iter();
-    let mut rows = vec![header.chain(tls_cell("TLS".to_owned())).chain(["TAGS".to_owned()]).collect()];
-    rows.extend(members.iter().map(|member| {
-        let rtt = member["rtt_ms"].as_f64().map_or_else(|| "-".to_owned(), |ms| format!("{ms:.1} ms"));
-        let mut notes = tags(&member["tags"]);
-        if member["no_work"].is_string() {
-            notes = format!("{notes}  gets no work: {}", text(&member["no_work"])).trim().to_owned();
+/// Returns the output of `members`: a table, followed by a summary.
+pub(super) fn describe_members(response: &Value) -> String {
+    let members = items(&response["members"]);
+    let is_tls_used = members.iter().filter_map(tls_mode).any(|mode| mode != "off");
+    let summary = format!("{}; {}", describe_state_counts(members), describe_agreement(&response["views"]));
+    let mut lines = vec![member_table(members, is_tls_used), summary];
+
+    // A member that is known only by its wire version may run the same release as the members that reported one,
+    // so only versions of the same sort are compared.
+    if live_members_differ(members, wire_version) || live_members_differ(members, release) {
+        let versions = Tally::new(members, version);
+        if versions.has_several_values() {
+            lines.push(format!("versions differ: {}", versions.describe()));
         }
-        if let Some(why) = member["why"].as_object() {
-            let others = names(&why["confirmed_by"]);
-            let by =
-                if others.is_empty() { text(&why["by"]) } else { format!("{}, {others}", text(&why["by"])) };
-            notes =
-                format!("{notes}  {}; detected by {by}", text(&why["evidence"]["text"])).trim().to_owned();
-        }
-        let notes = flapping(member).unwrap_or(notes);
-        let or_dash = |cell: Option<String>| cell.unwrap_or_else(|| "-".to_owned());
-        let cells = [
-            text(&member["name"]),
-            text(&member["addr"]),
-            state_of(member),
-            short_duration(&member["seconds_in_state"]),
-            rtt,
-            or_dash(version(member)),
-        ];
-        cells.into_iter().chain(tls_cell(or_dash(tls_mode(member)))).chain([notes]).collect()
-    }));
-    let count = |state: &str| members.iter().filter(|member| state_of(member) == state).count();
-    let counts = ["alive", "suspect", "unreachable", "dead", "left"].map(|state| (count(state), state));
-    let counts: Vec<_> =
-        counts.iter().filter(|(n, _)| *n > 0).map(|(n, state)| format!("{n} {state}")).collect();
-    let mut lines = vec![table(&rows), format!("{}; {}", counts.join(", "), agreement(&answer["views"]))];
-    // A member that is known only by its wire version may run the same release as the members that reported one.
-    let wire_version = |member: &Value| Some(member["wire_version"].as_u64()?.to_string());
-    let release = |member: &Value| member["version"].as_str().map(str::to_owned);
-    if tally(&members, wire_version).or_else(|| tally(&members, release)).is_some() {
-        lines.extend(tally(&members, version).map(|tally| format!("versions differ: {tally}")));
     }
-    if shows_tls {
-        lines.extend(tally(&members, tls_mode).map(|tally| format!("TLS modes differ: {tally}")));
+
+    let tls_modes = Tally::new(members, tls_mode);
+    if is_tls_used && tls_modes.has_several_values() {
+        lines.push(format!("TLS modes differ: {}", tls_modes.describe()));
     }
     lines.join("\n")
 }
 
-/// Returns the member's release, or else the highest wire version that the member supports.
-fn version(member: &Value) -> Option<String> {
-    let release = member["version"].is_string().then(|| text(&member["version"]));
-    release.or_else(|| Some(format!("wire {}", member["wire_version"].as_u64()?)))
+fn member_table(members: &[Value], has_tls_column: bool) -> String {
+    let mut titles = vec!["NAME", "ADDRESS", "STATE", "FOR", "RTT", "VERSION"];
+    if has_tls_column {
+        titles.push("TLS");
+    }
+    titles.push("TAGS");
+
+    let mut rows = vec![header_row(&titles)];
+    for member in members {
+        let mut row = vec![
+            text(&member["name"]),
+            text(&member["addr"]),
+            displayed_state(member),
+            short_duration(&member["seconds_in_state"]),
+            format_rtt(member),
+            or_dash(version(member)),
+        ];
+        if has_tls_column {
+            row.push(or_dash(tls_mode(member)));
+        }
+        row.push(tags_and_notes(member));
+        rows.push(row);
+    }
+    format_table(&rows)
 }
 
-/// Describes a flapping member. Versions up to 0.1.2 report only members on probation.
-fn flapping(member: &Value) -> Option<String> {
-    [&member["flapping"], &member["probation"]].into_iter().find(|note| note.is_string()).map(text)
+/// Returns the last cell of a member's row: its tags, why it gets no work, and why it is suspected or dead. A note
+/// about flapping replaces all of these.
+fn tags_and_notes(member: &Value) -> String {
+    if let Some(note) = flapping_note(member) {
+        return note;
+    }
+
+    let mut cell = format_tags(&member["tags"]);
+    if let Some(reason) = optional_text(&member["no_work"]) {
+        cell = format!("{cell}  gets no work: {reason}").trim().to_owned();
+    }
+    if let Some(suspicion) = member["why"].as_object() {
+        let mut detectors = text(&suspicion["by"]);
+        let confirmers = format_names(&suspicion["confirmed_by"]);
+        if !confirmers.is_empty() {
+            detectors = format!("{detectors}, {confirmers}");
+        }
+        let evidence = text(&suspicion["evidence"]["text"]);
+        cell = format!("{cell}  {evidence}; detected by {detectors}").trim().to_owned();
+    }
+    cell
+}
+
+/// Counts the members in each state, as in `3 alive, 1 dead`.
+fn describe_state_counts(members: &[Value]) -> String {
+    let mut counts = Vec::new();
+    for state in ["alive", "suspect", "unreachable", "dead", "left"] {
+        let count = members.iter().filter(|member| displayed_state(member) == state).count();
+        if count > 0 {
+            counts.push(format!("{count} {state}"));
+        }
+    }
+    counts.join(", ")
+}
+
+pub(super) fn format_rtt(member: &Value) -> String {
+    let rtt = member["rtt_ms"].as_f64().map(|millis| format!("{millis:.1} ms"));
+    or_dash(rtt)
+}
+
+pub(super) fn format_tags(tags: &Value) -> String {
+    let pairs: Vec<_> =
+        entries(tags).map(|(name, value)| format!("{}={}", sanitize(name), text(value))).collect();
+    pairs.join(" ")
+}
+
+/// Returns the member's release, or else its wire version.
+fn version(member: &Value) -> Option<String> {
+    release(member).or_else(|| wire_version(member))
+}
+
+fn release(member: &Value) -> Option<String> {
+    optional_text(&member["version"])
+}
+
+/// Returns the highest version of the wire format that the member supports.
+fn wire_version(member: &Value) -> Option<String> {
+    let number = member["wire_version"].as_u64()?;
+    Some(format!("wire {number}"))
 }
 
 fn tls_mode(member: &Value) -> Option<String> {
-    member["tls"].is_string().then(|| text(&member["tls"]))
+    optional_text(&member["tls"])
 }
 
-/// Counts the live members by `property`, as in `0.1.1 on 2, 0.1.2 on 3`. Returns `None` unless at least two
-/// different values are known.
-fn tally(members: &[&Value], property: fn(&Value) -> Option<String>) -> Option<String> {
-    let (mut known, mut unknown) = (BTreeMap::<String, usize>::new(), 0);
-    for member in members.iter().filter(|member| member["state"] == "alive") {
-        match property(member) {
-            Some(value) => *known.entry(value).or_default() += 1,
-            None => unknown += 1,
+/// Describes a member that keeps failing and recovering. Versions up to 0.1.2 report only members on probation.
+fn flapping_note(member: &Value) -> Option<String> {
+    optional_text(&member["flapping"]).or_else(|| optional_text(&member["probation"]))
+}
+
+/// Returns a property of a member, or `None` if the property is unknown.
+type Property = fn(&Value) -> Option<String>;
+
+fn live_members_differ(members: &[Value], property: Property) -> bool {
+    Tally::new(members, property).has_several_values()
+}
+
+/// The number of live members that have each value of a property.
+#[derive(Default)]
+struct Tally {
+    counts: BTreeMap<String, usize>,
+    unknown_count: usize,
+}
+
+impl Tally {
+    fn new(members: &[Value], property: Property) -> Self {
+        let mut tally = Self::default();
+        for member in members.iter().filter(|member| member["state"] == "alive") {
+            match property(member) {
+                Some(value) => *tally.counts.entry(value).or_default() += 1,
+                None => tally.unknown_count += 1,
+            }
         }
+        tally
     }
-    let mut counts: Vec<_> = known.iter().map(|(value, count)| format!("{value} on {count}")).collect();
-    counts.extend((unknown > 0).then(|| format!("unknown on {unknown}")));
-    (known.len() > 1).then(|| counts.join(", "))
+
+    fn has_several_values(&self) -> bool {
+        self.counts.len() > 1
+    }
+
+    /// Lists the counts, as in `0.1.1 on 2, 0.1.2 on 3`.
+    fn describe(&self) -> String {
+        let mut parts: Vec<_> =
+            self.counts.iter().map(|(value, count)| format!("{value} on {count}")).collect();
+        if self.unknown_count > 0 {
+            parts.push(format!("unknown on {}", self.unknown_count));
+        }
+        parts.join(", ")
+    }
 }
 
 /// Describes whether all nodes have the same view.
-pub(super) fn agreement(views: &Value) -> String {
+pub(super) fn describe_agreement(views: &Value) -> String {
     if views.is_null() {
         return "use --compare to compare views with the peers".to_owned();
     }
-    let number = |key: &str| views[key].as_array().map_or(0, Vec::len);
+
     let mut parts = Vec::new();
-    match (number("agree"), number("differ")) {
-        (0 | 1, 0) => {}
-        (agree, 0) => parts.push(format!("{agree} nodes agree")),
-        (_, _) => parts.push(format!("views differ on: {}", names(&views["differ"]))),
+    let agreeing_count = items(&views["agree"]).len();
+    if !items(&views["differ"]).is_empty() {
+        parts.push(format!("views differ on: {}", format_names(&views["differ"])));
+    } else if agreeing_count > 1 {
+        parts.push(format!("{agreeing_count} nodes agree"));
     }
+
     if views["comparing"] == true {
         parts.push("views are still converging".to_owned());
-    } else if number("unknown") > 0 {
-        parts.push(format!("views unknown for: {}", names(&views["unknown"])));
+    } else if !items(&views["unknown"]).is_empty() {
+        parts.push(format!("views unknown for: {}", format_names(&views["unknown"])));
     }
     if parts.is_empty() { "no peers to compare with".to_owned() } else { parts.join("; ") }
 }
 
-pub(super) fn tags(tags: &Value) -> String {
-    let tags = tags.as_object().into_iter().flatten();
-    tags.map(|(name, value)| format!("{}={}", sanitize(name), text(value))).collect::<Vec<_>>().join(" ")
+/// Returns the output of `why`: the member's state, and then each suspicion with its outcome, oldest first.
+pub(super) fn describe_suspicions(name: &str, response: &Value) -> String {
+    let member = &response["member"];
+    let mut details = Vec::new();
+    if let Some(note) = flapping_note(member) {
+        details.push(format!("the member is {note}"));
+    }
+    if let Some(disagreement) = describe_disagreement(&response["seen_as"]) {
+        details.push(disagreement);
+    }
+    for suspicion in items(&response["accusations"]) {
+        details.push(describe_suspicion(suspicion));
+        details.push(describe_outcome(&suspicion["outcome"]));
+    }
+
+    let was_gone =
+        details.last().is_some_and(|line| line.contains("declared dead") || line.contains("has left"));
+    if was_gone && member["state"] == "alive" {
+        let age = short_duration(&member["seconds_in_state"]);
+        details.push(format!("{age} ago  the member is alive again"));
+    }
+    if details.is_empty() {
+        details.push("no suspicions recorded".to_owned());
+    }
+
+    format!("{}\n{}", describe_current_state(name, member), details.join("\n"))
 }
 
-pub(super) fn why(name: &str, answer: &Value) -> String {
-    let member = &answer["member"];
-    let mut lines = vec![match member.is_null() {
-        true => format!("{} is no longer a member", sanitize(name)),
-        false => format!(
-            "{} at {}: {} for {}",
-            text(&member["name"]),
-            text(&member["addr"]),
-            state_of(member),
-            short_duration(&member["seconds_in_state"])
-        ),
-    }];
-    lines.extend(flapping(member).map(|flapping| format!("the member is {flapping}")));
-    let seen: Vec<_> = answer["seen_as"].as_object().into_iter().flatten().collect();
-    if seen.len() > 1 {
-        let seen: Vec<_> =
-            seen.iter().map(|(state, by)| format!("{state} according to {}", names(by))).collect();
-        lines.push(format!("the nodes disagree: {}", seen.join("; ")));
+fn describe_current_state(name: &str, member: &Value) -> String {
+    if member.is_null() {
+        return format!("{} is no longer a member", sanitize(name));
     }
-    for accusation in answer["accusations"].as_array().into_iter().flatten() {
-        let confirmed = names(&accusation["confirmed_by"]);
-        let confirmed =
-            if confirmed.is_empty() { String::new() } else { format!("; confirmed by {confirmed}") };
-        lines.push(format!(
-            "{} ago  suspected by {}: {}{confirmed}",
-            short_duration(&accusation["seconds_ago"]),
-            text(&accusation["by"]),
-            text(&accusation["evidence"]["text"])
-        ));
-        let outcome = &accusation["outcome"];
-        lines.push(match outcome["kind"].as_str() {
-            Some("dead") => format!("{} ago  declared dead", short_duration(&outcome["seconds_ago"])),
-            Some("refuted") => {
-                format!("{} ago  the member refuted the suspicion", short_duration(&outcome["seconds_ago"]))
-            }
-            Some("left") => format!("{} ago  the member has left", short_duration(&outcome["seconds_ago"])),
-            _ => "the suspicion is still open".to_owned(),
-        });
+    format!(
+        "{} at {}: {} for {}",
+        text(&member["name"]),
+        text(&member["addr"]),
+        displayed_state(member),
+        short_duration(&member["seconds_in_state"])
+    )
+}
+
+/// Lists which nodes see the member in which state. Returns `None` if they agree.
+fn describe_disagreement(nodes_by_state: &Value) -> Option<String> {
+    let opinions: Vec<_> = entries(nodes_by_state)
+        .map(|(state, nodes)| format!("{state} according to {}", format_names(nodes)))
+        .collect();
+    (opinions.len() > 1).then(|| format!("the nodes disagree: {}", opinions.join("; ")))
+}
+
+fn describe_suspicion(suspicion: &Value) -> String {
+    let age = short_duration(&suspicion["seconds_ago"]);
+    let evidence = text(&suspicion["evidence"]["text"]);
+    let mut line = format!("{age} ago  suspected by {}: {evidence}", text(&suspicion["by"]));
+
+    let confirmers = format_names(&suspicion["confirmed_by"]);
+    if !confirmers.is_empty() {
+        line += &format!("; confirmed by {confirmers}");
     }
-    if lines.len() == 1 {
-        lines.push("no suspicions recorded".to_owned());
-    } else if member["state"] == "alive"
-        && lines.last().is_some_and(|last| last.contains("declared dead") || last.contains("has left"))
-    {
-        lines.push(format!("{} ago  the member is alive again", short_duration(&member["seconds_in_state"])));
-    }
-    lines.join("\n")
+    line
+}
+
+fn describe_outcome(outcome: &Value) -> String {
+    let event = match outcome["kind"].as_str() {
+        Some("dead") => "declared dead",
+        Some("refuted") => "the member refuted the suspicion",
+        Some("left") => "the member has left",
+        _ => return "the suspicion is still open".to_owned(),
+    };
+    format!("{} ago  {event}", short_duration(&outcome["seconds_ago"]))
 }
 
 #[cfg(test)]
@@ -173,7 +298,7 @@ mod tests {
     #[test]
     fn member_table_shows_evidence_for_dead_members() {
         let why = json!({ "by": "n3", "confirmed_by": ["n5"], "evidence": { "text": "no answer" } });
-        let answer = json!({
+        let response = json!({
             "members": [
                 { "name": "n1", "addr": "10.0.0.1:7946", "state": "alive", "seconds_in_state": 90_061.5, "rtt_ms": 0.31,
                   "tags": { "role": "web" }, "version": "0.1.2" },
@@ -185,7 +310,7 @@ mod tests {
             "views": { "agree": ["n1", "n2"], "differ": [], "unknown": [] },
         });
         assert_eq!(
-            members(&answer),
+            describe_members(&response),
             "NAME  ADDRESS        STATE        FOR     RTT     VERSION  TAGS\n\
              n1    10.0.0.1:7946  alive        1d 1h   0.3 ms  0.1.2    role=web\n\
              n4    10.0.0.4:7946  dead         2m 10s  -       -        no answer; detected by n3, n5\n\
@@ -200,7 +325,7 @@ mod tests {
         let open = json!({ "by": "n2", "confirmed_by": [], "evidence": evidence, "seconds_ago": 1, "outcome": { "kind": "open" } });
         let member = json!({ "name": "n4", "addr": "10.0.0.4:7946", "state": "suspect", "unreachable": true, "seconds_in_state": 1 });
         assert_eq!(
-            why("n4", &json!({ "member": member, "accusations": [open] })),
+            describe_suspicions("n4", &json!({ "member": member, "accusations": [open] })),
             "n4 at 10.0.0.4:7946: unreachable for 1s\n1s ago  suspected by n2: host \
                 unresponsive\nthe suspicion is still open"
         );

@@ -4,9 +4,9 @@ use actix_memberlist_raft::MissingVoters;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::escaped;
+use super::percent_encode;
 use crate::client::Client;
-use crate::output::{Failure, print_object, sanitize, table, text};
+use crate::output::{Failure, format_table, header_row, items, print_object, sanitize, text};
 
 #[derive(Args)]
 pub(crate) struct Raft {
@@ -40,56 +40,92 @@ enum Change {
     },
 }
 
-pub(super) async fn run(node: &Client, Raft { group, change }: Raft, json: bool) -> Result<(), Failure> {
-    let (remove, add) = match change {
-        None | Some(Change::List) => {
-            let answer = node.get(&format!("/v1/raft?group={}", escaped(&group))).await?;
-            print_object(&answer, json, status)?;
-            return match answer["leader"].is_null() {
-                true => Err(Failure::refused("the group has no leader, so reads and writes are unavailable")),
-                false => Ok(()),
-            };
-        }
-        Some(Change::Replace { old, new }) => (Some(old), Some(new)),
-        Some(Change::Add { name }) => (None, Some(name)),
-        Some(Change::Remove { name }) => (Some(name), None),
+pub(super) async fn run(node: &Client, Raft { group, change }: Raft, is_json: bool) -> Result<(), Failure> {
+    let change = match change {
+        None | Some(Change::List) => return show_group(node, &group, is_json).await,
+        Some(Change::Replace { old, new }) => VoterChange { remove: Some(old), add: Some(new) },
+        Some(Change::Add { name }) => VoterChange { remove: None, add: Some(name) },
+        Some(Change::Remove { name }) => VoterChange { remove: Some(name), add: None },
     };
-    let answer =
-        node.post("/v1/raft/voters", &json!({ "group": group, "remove": remove, "add": add })).await?;
-    let added = add.iter().map(|name| format!("{} is a voter", sanitize(name)));
-    let removed = remove
-        .iter()
-        .filter(|_| remove != add)
-        .map(|name| format!("{} is no longer a voter", sanitize(name)));
-    print_object(&answer, json, |_| added.chain(removed).collect::<Vec<_>>().join(", "))
+
+    let request = json!({ "group": group, "remove": change.remove, "add": change.add });
+    let response = node.post("/v1/raft/voters", &request).await?;
+    print_object(&response, is_json, |_| change.describe())
 }
 
-fn status(answer: &Value) -> String {
-    let cell = |field: &Value| match field {
-        Value::Null => "-".to_owned(),
-        Value::String(_) => text(field),
-        number => number.to_string(),
-    };
-    let mut rows = vec![["NAME", "ID", "ROLE", "TERM", "LOG", "APPLIED", "LAG"].map(str::to_owned).to_vec()];
-    rows.extend(answer["voters"].as_array().into_iter().flatten().map(|voter| {
-        let log = &voter["log"];
-        let range = if log.is_null() {
-            cell(log)
-        } else {
-            format!("{}..{}@{}", log["first"], log["last"], log["last_term"])
-        };
-        let [name, id, role, term, lag] = ["name", "id", "role", "term", "lag"].map(|key| cell(&voter[key]));
-        vec![name, id, role, term, range, cell(&log["applied"]), lag, text(&voter["problem"])]
-    }));
-    let mut lines = vec![table(&rows)];
-    if !answer["leader"].is_null() {
-        lines.push(format!("{} is the leader in term {}", text(&answer["leader"]), answer["term"]));
+/// The names of the voters to remove and to add.
+struct VoterChange {
+    remove: Option<String>,
+    add: Option<String>,
+}
+
+impl VoterChange {
+    fn describe(&self) -> String {
+        let mut parts = Vec::new();
+        if let Some(name) = &self.add {
+            parts.push(format!("{} is a voter", sanitize(name)));
+        }
+        // A voter can be replaced by a new voter with the same name.
+        if let Some(name) = &self.remove
+            && self.remove != self.add
+        {
+            parts.push(format!("{} is no longer a voter", sanitize(name)));
+        }
+        parts.join(", ")
     }
-    let names = answer["missing_voters"].as_array().into_iter().flatten().map(text).collect();
-    if let Some(missing) = MissingVoters::new(text(&answer["name"]), names) {
+}
+
+async fn show_group(node: &Client, group: &str, is_json: bool) -> Result<(), Failure> {
+    let path = format!("/v1/raft?group={}", percent_encode(group));
+    let response = node.get(&path).await?;
+    print_object(&response, is_json, describe_group)?;
+    if response["leader"].is_null() {
+        return Err(Failure::refused("the group has no leader, so reads and writes are unavailable"));
+    }
+    Ok(())
+}
+
+fn describe_group(group: &Value) -> String {
+    let mut rows = vec![header_row(&["NAME", "ID", "ROLE", "TERM", "LOG", "APPLIED", "LAG"])];
+    rows.extend(items(&group["voters"]).iter().map(voter_row));
+
+    let mut lines = vec![format_table(&rows)];
+    if !group["leader"].is_null() {
+        lines.push(format!("{} is the leader in term {}", text(&group["leader"]), group["term"]));
+    }
+    let missing_names = items(&group["missing_voters"]).iter().map(text).collect();
+    if let Some(missing) = MissingVoters::new(text(&group["name"]), missing_names) {
         lines.push(format!("warning: {missing}. {}", missing.advice()));
     }
     lines.join("\n")
+}
+
+fn voter_row(voter: &Value) -> Vec<String> {
+    let log = &voter["log"];
+    let log_range = if log.is_null() {
+        "-".to_owned()
+    } else {
+        format!("{}..{}@{}", log["first"], log["last"], log["last_term"])
+    };
+
+    vec![
+        format_cell(&voter["name"]),
+        format_cell(&voter["id"]),
+        format_cell(&voter["role"]),
+        format_cell(&voter["term"]),
+        log_range,
+        format_cell(&log["applied"]),
+        format_cell(&voter["lag"]),
+        text(&voter["problem"]),
+    ]
+}
+
+fn format_cell(field: &Value) -> String {
+    match field {
+        Value::Null => "-".to_owned(),
+        Value::String(_) => text(field),
+        number => number.to_string(),
+    }
 }
 
 #[cfg(test)]
@@ -98,14 +134,14 @@ mod tests {
 
     #[test]
     fn voters_are_listed_with_their_logs_and_problems() {
-        let answer = json!({ "leader": "n1", "term": 4, "voters": [
+        let response = json!({ "leader": "n1", "term": 4, "voters": [
             { "name": "n1", "id": "00ff", "role": "leader", "term": 4, "lag": 0, "problem": null,
               "log": { "first": 100, "last": 250, "last_term": 4, "applied": 249 } },
             { "name": "n2", "id": "0a0b", "role": "silent", "term": null, "lag": 17, "log": null,
               "problem": "not responding" },
         ] });
         assert_eq!(
-            status(&answer),
+            describe_group(&response),
             "NAME  ID    ROLE    TERM  LOG         APPLIED  LAG\n\
              n1    00ff  leader  4     100..250@4  249      0\n\
              n2    0a0b  silent  -     -           -        17   not responding\n\

@@ -5,105 +5,133 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::agreement;
 use super::doctor::{out_of_service, summary};
+use super::members::describe_agreement;
 use crate::client::Client;
-use crate::output::{Failure, print, print_object, short_duration};
+use crate::output::{Failure, items, print, print_object, short_duration};
 
+/// The interval at which `wait` asks for the members.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Prints a one-line health summary. If `doctor` finds any problems, the line is the most severe problem, and
 /// the command fails. A replica or a job that is out of service is named, but does not make the command fail.
-pub(super) async fn status(node: &Client, json: bool) -> Result<(), Failure> {
-    let (info, doctor) = (node.get("/v1/info").await?, node.get("/v1/doctor").await?);
-    let worst = worst_finding(&doctor);
-    let hints = out_of_service(&doctor);
-    let tcp_only = info["tcp_only"] == true;
-    let line = if json {
+pub(super) async fn status(node: &Client, is_json: bool) -> Result<(), Failure> {
+    let info = node.get("/v1/info").await?;
+    let diagnosis = node.get("/v1/doctor").await?;
+    let problem = worst_finding(&diagnosis);
+    let hints = out_of_service(&diagnosis);
+    let is_tcp_only = info["tcp_only"] == true;
+
+    let line = if is_json {
         let summary = json!({
-            "ok": worst.is_none(), "members": info["members"], "wrong": worst, "tcp_only": tcp_only,
+            "ok": problem.is_none(), "members": info["members"], "wrong": problem, "tcp_only": is_tcp_only,
             "out_of_service": hints,
         });
         summary.to_string()
+    } else if let Some(problem) = &problem {
+        problem.clone()
     } else {
-        let mode = if tcp_only { " (TCP only)" } else { "" };
-        worst.clone().unwrap_or_else(|| without_findings(&info["members"], &hints) + mode)
+        let mode = if is_tcp_only { " (TCP only)" } else { "" };
+        describe_healthy_cluster(&info["members"], &hints) + mode
     };
-    let printed = print(&line);
+
+    let print_result = print(&line);
     // The exit status must show a problem even if standard output is closed.
-    if worst.is_some() { Err(Failure::Unhealthy) } else { printed }
+    if problem.is_some() { Err(Failure::Unhealthy) } else { print_result }
 }
 
-fn without_findings(members: &Value, hints: &[String]) -> String {
-    match hints {
-        [] => format!("all is well: {}", alive(members)),
-        [first, rest @ ..] => format!("{}; {first}{}", alive(members), and_more(rest.len())),
-    }
-}
-
-fn and_more(count: usize) -> String {
-    if count == 0 { String::new() } else { format!(" (and {count} more; run `memberlist doctor`)") }
-}
-
-fn alive(members: &Value) -> String {
-    if *members == 1 { "1 member is alive".to_owned() } else { format!("{members} members are alive") }
-}
-
-fn worst_finding(doctor: &Value) -> Option<String> {
-    let found = doctor["findings"].as_array()?;
-    let worst = found.first()?;
-    let more = and_more(found.len() - 1);
+/// Describes the most severe finding, which is the first. Returns `None` if there are no findings.
+fn worst_finding(diagnosis: &Value) -> Option<String> {
+    let (worst, others) = items(&diagnosis["findings"]).split_first()?;
     let age = match &worst["seconds"] {
         Value::Null => String::new(),
         seconds => format!("; began {} ago", short_duration(seconds)),
     };
-    Some(format!("{}{age}{more}", summary(worst)))
+    Some(format!("{}{age}{}", summary(worst), mention_more(others.len())))
 }
 
-/// Waits until exactly `wanted` members are alive and, if `agree` is set, all nodes have the same view.
+fn describe_healthy_cluster(alive_count: &Value, hints: &[String]) -> String {
+    let alive = describe_alive_count(alive_count);
+    match hints {
+        [] => format!("all is well: {alive}"),
+        [first, others @ ..] => format!("{alive}; {first}{}", mention_more(others.len())),
+    }
+}
+
+fn mention_more(count: usize) -> String {
+    if count == 0 { String::new() } else { format!(" (and {count} more; run `memberlist doctor`)") }
+}
+
+fn describe_alive_count(count: &Value) -> String {
+    if *count == 1 { "1 member is alive".to_owned() } else { format!("{count} members are alive") }
+}
+
+/// What the `wait` command waits for.
+pub(super) struct WaitCondition {
+    /// The exact number of members that must be alive.
+    pub(super) alive_count: Option<usize>,
+    /// Whether all nodes must have the same view.
+    pub(super) needs_agreement: bool,
+}
+
+impl WaitCondition {
+    /// Describes what is still missing, according to a response from `/v1/members`. Returns `None` if the
+    /// condition is met.
+    fn describe_unmet(&self, response: &Value) -> Option<String> {
+        let alive_count = count_alive(response);
+        if let Some(expected) = self.alive_count
+            && alive_count != expected
+        {
+            let alive = describe_alive_count(&json!(alive_count));
+            return Some(format!("{alive}, expected {expected}"));
+        }
+
+        let views = &response["views"];
+        let has_agreement = items(&views["differ"]).is_empty() && items(&views["unknown"]).is_empty();
+        if self.needs_agreement && !has_agreement {
+            return Some(describe_agreement(views));
+        }
+        None
+    }
+}
+
+/// Waits until the condition is met, or fails once `timeout` has passed since `started_at`.
 pub(super) async fn wait(
     node: &Client,
-    json: bool,
-    wanted: Option<usize>,
-    agree: bool,
-    begin: Instant,
+    condition: WaitCondition,
+    started_at: Instant,
     timeout: Duration,
+    is_json: bool,
 ) -> Result<(), Failure> {
-    let path = format!("/v1/members?compare={}", if agree { "always" } else { "never" });
+    let compare = if condition.needs_agreement { "always" } else { "never" };
+    let path = format!("/v1/members?compare={compare}");
     loop {
-        // Retry after errors, because the contacted node may be restarting.
-        let answer = node.get(&path).await;
-        let missing = match &answer {
-            Ok(members) => missing(members, wanted, agree),
-            Err(Failure::Usage(_)) => return answer.map(drop),
-            Err(failure) => Some(failure.why().to_owned()),
+        let obstacle = match node.get(&path).await {
+            Ok(response) => match condition.describe_unmet(&response) {
+                Some(unmet) => unmet,
+                None => return print_alive_count(&response, is_json),
+            },
+            Err(failure @ Failure::Usage(_)) => return Err(failure),
+            // Retry after other errors, because the contacted node may be restarting.
+            Err(failure) => failure.why().to_owned(),
         };
-        match (missing, answer) {
-            (None, Ok(members)) => {
-                return print_object(&members, json, |members| alive(&count(members).into()));
-            }
-            (Some(missing), _) if begin.elapsed() >= timeout => {
-                let waited = humantime::format_duration(timeout);
-                return Err(Failure::refused(format!("timed out after {waited}: {missing}")));
-            }
-            _ => sleep(POLL_INTERVAL.min(timeout.saturating_sub(begin.elapsed()))).await,
+
+        if started_at.elapsed() >= timeout {
+            let waited = humantime::format_duration(timeout);
+            return Err(Failure::refused(format!("timed out after {waited}: {obstacle}")));
         }
+        let remaining = timeout.saturating_sub(started_at.elapsed());
+        sleep(POLL_INTERVAL.min(remaining)).await;
     }
 }
 
-/// Describes what the `wait` command is still waiting for. Returns `None` if all conditions are met.
-fn missing(members: &Value, wanted: Option<usize>, agree: bool) -> Option<String> {
-    let count = count(members);
-    if wanted.is_some_and(|wanted| wanted != count) {
-        return Some(format!("{}, expected {}", alive(&count.into()), wanted.unwrap_or_default()));
-    }
-    let views = &members["views"];
-    let all_agree = ["differ", "unknown"].iter().all(|key| views[key].as_array().is_none_or(Vec::is_empty));
-    (agree && !all_agree).then(|| agreement(views))
+fn print_alive_count(response: &Value, is_json: bool) -> Result<(), Failure> {
+    let alive_count = json!(count_alive(response));
+    print_object(response, is_json, |_| describe_alive_count(&alive_count))
 }
 
-fn count(members: &Value) -> usize {
-    members["members"].as_array().into_iter().flatten().filter(|member| member["state"] == "alive").count()
+fn count_alive(response: &Value) -> usize {
+    items(&response["members"]).iter().filter(|member| member["state"] == "alive").count()
 }
 
 #[cfg(test)]
@@ -134,9 +162,13 @@ mod tests {
             json!({ "members": members, "views": { "agree": ["n1"], "differ": differ, "unknown": [] } })
         };
         let all = members(&[("n1", "alive"), ("n2", "alive"), ("n3", "dead")], &["n2"]);
-        assert_eq!(missing(&all, Some(2), false), None);
-        assert_eq!(missing(&all, Some(3), false).as_deref(), Some("2 members are alive, expected 3"));
-        assert_eq!(missing(&all, None, true).as_deref(), Some("views differ on: n2"));
-        assert_eq!(missing(&members(&[("n1", "alive")], &[]), Some(1), true), None);
+        let alive = |count| WaitCondition { alive_count: Some(count), needs_agreement: false };
+        assert_eq!(alive(2).describe_unmet(&all), None);
+        assert_eq!(alive(3).describe_unmet(&all).as_deref(), Some("2 members are alive, expected 3"));
+
+        let agreement = WaitCondition { alive_count: None, needs_agreement: true };
+        assert_eq!(agreement.describe_unmet(&all).as_deref(), Some("views differ on: n2"));
+        let both = WaitCondition { alive_count: Some(1), needs_agreement: true };
+        assert_eq!(both.describe_unmet(&members(&[("n1", "alive")], &[])), None);
     }
 }

@@ -1,14 +1,15 @@
 //! The `top` command, which shows a live table of members.
 
+use std::cmp::Reverse;
 use std::io::IsTerminal;
 use std::time::Duration;
 
 use serde_json::Value;
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::state_of;
+use super::members::{displayed_state, format_rtt};
 use crate::client::Client;
-use crate::output::{Failure, print, short_duration, table, text};
+use crate::output::{Failure, format_table, header_row, items, or_dash, print, short_duration, text};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -18,64 +19,83 @@ const FLAPPING_THRESHOLD: u64 = 3;
 /// The escape sequence that clears the terminal and moves the cursor to the top.
 const CLEAR: &str = "\u{1b}[H\u{1b}[2J";
 
-pub(super) async fn run(node: &Client, json: bool) -> Result<(), Failure> {
-    let clear = if std::io::stdout().is_terminal() && !json { CLEAR } else { "" };
-    let (mut refresh, mut before) = (interval(REFRESH_INTERVAL), Value::Null);
+pub(super) async fn run(node: &Client, is_json: bool) -> Result<(), Failure> {
+    let clear = if std::io::stdout().is_terminal() { CLEAR } else { "" };
+    let mut refresh = interval(REFRESH_INTERVAL);
     refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+    let mut previous_traffic = Value::Null;
     loop {
         refresh.tick().await;
-        let (info, members) = (node.get("/v1/info").await?, node.get("/v1/members").await?);
-        if json {
+        let info = node.get("/v1/info").await?;
+        let members = node.get("/v1/members").await?;
+
+        if is_json {
             print(&members.to_string())?;
         } else {
-            print(&format!("{clear}{}", render(&info, &before, &members)))?;
+            let screen = render(&info, &previous_traffic, &members);
+            print(&format!("{clear}{screen}"))?;
         }
-        before = info["traffic"].clone();
+        previous_traffic = info["traffic"].clone();
     }
 }
 
-fn render(info: &Value, before: &Value, members: &Value) -> String {
+fn render(info: &Value, previous_traffic: &Value, members_response: &Value) -> String {
+    let headline = describe_node(info, previous_traffic);
+
+    // Unhealthy members come first.
+    let mut members: Vec<_> = items(&members_response["members"]).iter().collect();
+    members.sort_by_key(|member| {
+        let is_alive = member["state"] == "alive";
+        (is_alive, Reverse(recent_suspicions(member)))
+    });
+
+    let mut rows = vec![header_row(&["NAME", "STATE", "FOR", "RTT", "LOSS", "SUSPECTED/H", ""])];
+    rows.extend(members.into_iter().map(member_row));
+    format!("{headline}\n\n{}", format_table(&rows))
+}
+
+fn describe_node(info: &Value, previous_traffic: &Value) -> String {
     let traffic = &info["traffic"];
-    let rate = |key: &str| {
-        let more = traffic[key].as_u64().unwrap_or_default().saturating_sub(before[key].as_u64()?);
-        Some(more as f64 / REFRESH_INTERVAL.as_secs_f64())
-    };
-    let rate = |key: &str| rate(key).map_or_else(|| "-".to_owned(), |rate| format!("{rate:.0}"));
-    let head = format!(
+    format!(
         "{} at {}: {} members, health {}, {} packets/s out, {} in, {} broadcasts and {} messages \
             queued",
         text(&info["node"]),
         text(&info["addr"]),
         info["members"],
         info["health"],
-        rate("packets_sent"),
-        rate("packets_received"),
+        format_rate("packets_sent", previous_traffic, traffic),
+        format_rate("packets_received", previous_traffic, traffic),
         traffic["broadcasts_queued"],
         traffic["messages_waiting"],
-    );
-    let mut all: Vec<_> = members["members"].as_array().into_iter().flatten().collect();
-    // Unhealthy members come first.
-    let trouble = |member: &Value| (member["state"] == "alive", u64::MAX - accusations(member));
-    all.sort_by_key(|member| trouble(member));
-    let mut rows =
-        vec![["NAME", "STATE", "FOR", "RTT", "LOSS", "SUSPECTED/H", ""].map(str::to_owned).to_vec()];
-    rows.extend(all.into_iter().map(|member| {
-        let rtt = member["rtt_ms"].as_f64().map_or_else(|| "-".to_owned(), |ms| format!("{ms:.1} ms"));
-        let flaps = if accusations(member) >= FLAPPING_THRESHOLD { "flapping" } else { "" };
-        vec![
-            text(&member["name"]),
-            state_of(member),
-            short_duration(&member["seconds_in_state"]),
-            rtt,
-            member["loss"].as_f64().map_or_else(|| "-".to_owned(), |loss| format!("{:.0} %", loss * 100.0)),
-            accusations(member).to_string(),
-            flaps.to_owned(),
-        ]
-    }));
-    format!("{head}\n\n{}", table(&rows))
+    )
 }
 
-fn accusations(member: &Value) -> u64 {
+/// Formats how much a counter has increased per second since the previous refresh, or a dash at the first refresh.
+fn format_rate(counter: &str, previous_traffic: &Value, traffic: &Value) -> String {
+    let Some(previous) = previous_traffic[counter].as_u64() else { return "-".to_owned() };
+    let current = traffic[counter].as_u64().unwrap_or_default();
+    let rate = current.saturating_sub(previous) as f64 / REFRESH_INTERVAL.as_secs_f64();
+    format!("{rate:.0}")
+}
+
+fn member_row(member: &Value) -> Vec<String> {
+    let loss = member["loss"].as_f64().map(|share| format!("{:.0} %", share * 100.0));
+    let suspicions = recent_suspicions(member);
+    let note = if suspicions >= FLAPPING_THRESHOLD { "flapping" } else { "" };
+    vec![
+        text(&member["name"]),
+        displayed_state(member),
+        short_duration(&member["seconds_in_state"]),
+        format_rtt(member),
+        or_dash(loss),
+        suspicions.to_string(),
+        note.to_owned(),
+    ]
+}
+
+/// Returns how often a member was suspected in the last hour.
+fn recent_suspicions(member: &Value) -> u64 {
     member["accusations_lately"].as_u64().unwrap_or_default()
 }
 

@@ -1,13 +1,18 @@
+//! Tests of the messages about an invalid settings file.
+
 use super::*;
 
 /// Parses `text` as a settings file. The file name is removed from the error.
 fn read(text: &str, preset: Option<Preset>) -> Result<File, String> {
     let path = std::env::temp_dir().join(format!("memberlist-{}-{:p}.toml", std::process::id(), text));
     std::fs::write(&path, text).unwrap();
-    let (file, _, problems) = super::read(&path, preset).unwrap();
+    let ParsedFile { file, problems, .. } = super::read(&path, preset).unwrap();
     std::fs::remove_file(&path).unwrap();
-    let error = |failure: Failure| failure.why().replace(&format!("{}: ", path.display()), "");
-    problems.end().map_err(error).map(|()| file)
+
+    match problems.into_result() {
+        Ok(()) => Ok(file),
+        Err(failure) => Err(failure.why().replace(&format!("{}: ", path.display()), "")),
+    }
 }
 
 #[test]
