@@ -1,4 +1,5 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
+#![cfg_attr(not(test), warn(clippy::min_ident_chars))]
 // With a `mod.rs` in each directory, the listing has one entry for each module.
 #![warn(clippy::self_named_module_files)]
 //! [`Cluster::builder`]: Cluster::builder

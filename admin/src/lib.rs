@@ -1,3 +1,4 @@
+#![cfg_attr(not(test), warn(clippy::min_ident_chars))]
 #![doc = include_str!("../README.md")]
 
 mod absent;

@@ -1,3 +1,4 @@
+#![cfg_attr(not(test), warn(clippy::min_ident_chars))]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![cfg_attr(feature = "register", doc = "[`RaftLeaseStore`]: RaftLeaseStore")]
 #![doc = include_str!("../README.md")]

@@ -1,4 +1,5 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
+#![cfg_attr(not(test), warn(clippy::min_ident_chars))]
 //! [`Services::start`]: Services::start
 #![doc = include_str!("../README.md")]
 //!

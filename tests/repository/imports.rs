@@ -132,7 +132,7 @@ fn read_tree<'a>(
     tokens
 }
 
-fn skip_item(tokens: &[TokenTree]) -> &[TokenTree] {
+pub(crate) fn skip_item(tokens: &[TokenTree]) -> &[TokenTree] {
     let is_end = |token: &TokenTree| match token {
         TokenTree::Group(group) => group.delimiter() == Delimiter::Brace,
         _ => is(token, ";") || is(token, ","),
@@ -140,12 +140,12 @@ fn skip_item(tokens: &[TokenTree]) -> &[TokenTree] {
     tokens.iter().position(is_end).map_or(&[], |end| &tokens[end + 1..])
 }
 
-fn is_cfg_test(attribute: &proc_macro2::Group) -> bool {
+pub(crate) fn is_cfg_test(attribute: &proc_macro2::Group) -> bool {
     attribute.delimiter() == Delimiter::Bracket
         && attribute.stream().to_string().replace(' ', "") == "cfg(test)"
 }
 
-fn is(token: &TokenTree, text: &str) -> bool {
+pub(crate) fn is(token: &TokenTree, text: &str) -> bool {
     match token {
         TokenTree::Ident(name) => name == text,
         TokenTree::Punct(sign) => text.chars().eq([sign.as_char()]),

@@ -2,6 +2,7 @@
 
 mod architecture;
 mod documentation;
+mod function_bodies;
 mod imports;
 mod links;
 mod operations;

@@ -153,6 +153,7 @@ struct Options {
     rounds: usize,
 }
 
+#[expect(clippy::too_many_lines, reason = "one line for each default and for each option")]
 fn options() -> Result<Options, lexopt::Error> {
     let cores = std::thread::available_parallelism().map_or(1, Into::into);
     let mut options = Options {

@@ -1,5 +1,7 @@
 //! The `memberlist` CLI, which runs a node and queries and changes running nodes.
 
+#![cfg_attr(not(test), warn(clippy::min_ident_chars))]
+
 use std::process::ExitCode;
 
 use clap::{Arg, CommandFactory, FromArgMatches, Parser, Subcommand};

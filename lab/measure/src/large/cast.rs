@@ -80,8 +80,9 @@ impl SimulatedPeers {
         let mut this =
             Self { table, state, coming, updates, former, untold, guest: None, next: count + gone, rng };
         for i in count..count + gone {
-            let farewell = this.numbered(i).map(|member| Message::Dead(Dead::farewell(&member)));
-            farewell.iter().for_each(|farewell| this.enter(farewell));
+            if let Some(member) = this.numbered(i) {
+                this.enter(&Message::Dead(Dead::farewell(&member)));
+            }
         }
         this
     }

@@ -126,10 +126,10 @@ impl Simulator {
         for message in read.cmsgs()? {
             match message {
                 ControlMessageOwned::Ipv4PacketInfo(info) => {
-                    to = Some(u32::from_be(info.ipi_addr.s_addr).into())
+                    to = Some(u32::from_be(info.ipi_addr.s_addr).into());
                 }
                 ControlMessageOwned::ScmTimestampns(time) => {
-                    at = SystemTime::UNIX_EPOCH + Duration::from(time)
+                    at = SystemTime::UNIX_EPOCH + Duration::from(time);
                 }
                 _ => {}
             }
@@ -140,7 +140,9 @@ impl Simulator {
     /// Sends the node a packet from a member, with an optional message and piggybacked updates.
     fn send(&self, from: &Member, first: Option<Message>) -> Result<(), Error> {
         self.send_packet(from, |packer, is_lost| {
-            first.iter().for_each(|message| _ = packer.push(message));
+            if let Some(message) = &first {
+                packer.push(message);
+            }
             self.cast.borrow_mut().fill(packer, is_lost);
         })
     }

@@ -42,7 +42,9 @@ pub(crate) fn of(library: &Library, renames: &Renames, aliases: Aliases) -> Fact
     for (feature, enabled) in library.features() {
         let path = format!("[{feature}]");
         api.add(&path, "feature");
-        enabled.iter().for_each(|other| api.add(&path, format!("enables {other}")));
+        for other in enabled {
+            api.add(&path, format!("enables {other}"));
+        }
     }
     api.facts
 }
