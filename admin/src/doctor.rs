@@ -61,7 +61,7 @@ mod views;
 mod warnings;
 
 use self::causes::Cause;
-pub(crate) use self::failed::{flapping, own_probation};
+pub(crate) use self::failed::{describe_flapping, describe_own_probation};
 use self::finding::{Finding, Kind, Located, finding, list_names};
 use self::reach::Reach;
 
@@ -77,7 +77,7 @@ pub(crate) struct Diagnosis {
 }
 
 /// Diagnoses the whole cluster.
-pub(crate) async fn all(admin: &AdminState) -> Diagnosis {
+pub(crate) async fn diagnose(admin: &AdminState) -> Diagnosis {
     let responses = reports::all(admin).await;
     let reports: ReportsByName<'_> = responses
         .iter()

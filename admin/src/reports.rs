@@ -159,7 +159,7 @@ impl Report {
         let unix_time = admin.node.now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let unix_millis = u64::try_from(unix_time.as_millis()).unwrap_or_default();
 
-        let ages = admin.onsets().note_settings(&key_ids, &label, unix_millis, clock::now());
+        let ages = admin.onsets().record_settings(&key_ids, &label, unix_millis, clock::now());
         Self { keys: key_ids, label, time: unix_millis, ages: Some(ages), ..Self::default() }
     }
 }
@@ -216,7 +216,7 @@ impl Handler<Pinged> for Reporter {
 
     fn handle(&mut self, _: Pinged, _: &mut Context<Self>) {
         if let Some(admin) = self.admin.upgrade() {
-            local::answered(&admin);
+            local::record_ping_reply(&admin);
         }
     }
 }

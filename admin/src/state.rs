@@ -88,7 +88,7 @@ impl AdminState {
     /// Runs the readiness probe, and records whether its result has changed.
     pub(crate) fn record_probe(&self) -> ProbeReport {
         let probe = self.probe();
-        let seconds = self.onsets().note_probe(&probe, now());
+        let seconds = self.onsets().record_probe(&probe, now());
         ProbeReport {
             unready: why_unready(&probe),
             seconds: Some(seconds),

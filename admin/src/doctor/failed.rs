@@ -182,7 +182,7 @@ fn flapping_members(node: &Cluster, view: &View) -> Vec<Finding> {
 
     let mut findings = Vec::new();
     for name in view.flapping() {
-        let Some(description) = flapping(node, view, name) else { continue };
+        let Some(description) = describe_flapping(node, view, name) else { continue };
         let kind = if view.is_on_probation(name) { Kind::Probation } else { Kind::Flapping };
         let age = death_ages(node, name).into_iter().max().unwrap_or_default();
         findings.push(finding(kind, format!("{name} is {description}")).blaming(&[name]).with_age(age));
@@ -193,7 +193,7 @@ fn flapping_members(node: &Cluster, view: &View) -> Vec<Finding> {
 }
 
 fn own_probation_finding(node: &Cluster, view: &View) -> Option<Finding> {
-    let description = own_probation(node)?;
+    let description = describe_own_probation(node)?;
     let name = view.local().name();
     // The peers refuse this node's requests for their reports, which is no fault of theirs.
     let peers: Vec<_> = view.alive().map(|member| member.name()).filter(|peer| *peer != name).collect();
@@ -220,7 +220,7 @@ fn is_about_flapping_of(finding: &Finding, name: &str) -> bool {
 }
 
 /// Describes this node's probation, if a peer has reported one.
-pub(crate) fn own_probation(node: &Cluster) -> Option<String> {
+pub(crate) fn describe_own_probation(node: &Cluster) -> Option<String> {
     let peer = node.on_probation_at()?;
     Some(format!(
         "on probation after repeated failures: peers such as {peer} treat it as dead until it has been \
@@ -229,7 +229,7 @@ pub(crate) fn own_probation(node: &Cluster) -> Option<String> {
 }
 
 /// Describes a flapping member: how often it was declared dead, and when its probation ends, if it has one.
-pub(crate) fn flapping(node: &Cluster, view: &View, name: &str) -> Option<String> {
+pub(crate) fn describe_flapping(node: &Cluster, view: &View, name: &str) -> Option<String> {
     if !view.is_flapping(name) {
         return None;
     }

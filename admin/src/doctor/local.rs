@@ -54,7 +54,7 @@ fn isolated_for(admin: &AdminState) -> Option<Duration> {
 }
 
 /// Records that a peer answered a ping.
-pub(crate) fn answered(admin: &AdminState) {
+pub(crate) fn record_ping_reply(admin: &AdminState) {
     admin.recent().record_answer(now());
 }
 

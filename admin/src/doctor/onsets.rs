@@ -56,13 +56,13 @@ impl Onsets {
     }
 
     /// Records the result of the readiness probe, and returns its age in seconds.
-    pub(crate) fn note_probe(&mut self, probe: &Probe, now: Instant) -> u64 {
+    pub(crate) fn record_probe(&mut self, probe: &Probe, now: Instant) -> u64 {
         let result = ProbeResult { is_ready: probe.is_ready(), is_drained: probe.is_drained };
         observe(&mut self.probe, result, now)
     }
 
     /// Records the current settings. `wall_time` is the wall-clock time in milliseconds.
-    pub(crate) fn note_settings(
+    pub(crate) fn record_settings(
         &mut self,
         keys: &[String],
         label: &str,
@@ -132,7 +132,7 @@ mod tests {
         let mut onsets = Onsets::default();
         let start = Instant::now();
         let mut note = |seconds, key: &str, time| {
-            onsets.note_settings(&[key.to_owned()], "", time, start + Duration::from_secs(seconds))
+            onsets.record_settings(&[key.to_owned()], "", time, start + Duration::from_secs(seconds))
         };
         note(0, "a", 0);
         note(10, "b", 10_000);

@@ -111,7 +111,7 @@ impl EventSubscription {
         known.insert(name.clone());
 
         let history = node.why(name);
-        let flapping = doctor::flapping(node, &view, name)?;
+        let flapping = doctor::describe_flapping(node, &view, name)?;
         let object = json!({
             "event": "probation",
             "member": view.get(name),

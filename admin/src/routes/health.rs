@@ -55,7 +55,7 @@ pub(super) async fn metrics(admin: Data<AdminState>) -> HttpResponse {
 
 /// Returns the findings and hints for the whole cluster.
 pub(super) async fn doctor(admin: Data<AdminState>) -> RouteResult {
-    let diagnosis = doctor::all(&admin).await;
+    let diagnosis = doctor::diagnose(&admin).await;
     respond(&admin, json!(diagnosis))
 }
 
@@ -84,7 +84,7 @@ pub(super) async fn info(admin: Data<AdminState>) -> RouteResult {
         "state": local.state,
         "ready": admin.probe().readiness.is_ready(),
         "join": node.join_state().to_string(),
-        "probation": doctor::own_probation(node),
+        "probation": doctor::describe_own_probation(node),
         "members": view.alive_count(),
         "health": node.health(),
         "tcp_only": node.is_tcp_only(),

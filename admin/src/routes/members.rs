@@ -217,7 +217,7 @@ fn member_json(
     object["tls"] = if is_local { json!(admin.node.tls_mode()) } else { Value::Null };
 
     object["accusations_lately"] = history.as_ref().map_or(0, count_recent_accusations).into();
-    let flapping = doctor::flapping(&admin.node, view, name);
+    let flapping = doctor::describe_flapping(&admin.node, view, name);
     object["probation"] = if view.is_on_probation(name) { json!(flapping) } else { Value::Null };
     object["flapping"] = json!(flapping);
 
