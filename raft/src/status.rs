@@ -154,7 +154,8 @@ async fn inquire_all(group: &Group, names: impl IntoIterator<Item = String>, wit
 }
 
 /// Returns the listed voters that the leader's membership lacks. A voter that has been replaced is not
-/// missing, although applications list it until they are updated.
+/// missing, although applications list it until they are updated. A voter therefore counts only if the group is
+/// smaller than the list, or if the voter runs and waits to be added.
 fn missing_voters(responses: &Responses, leader: &State) -> Vec<String> {
     let members: BTreeSet<_> = leader.voters.iter().map(|voter| &voter.name).collect();
     let has_no_log = |name: &String| matches!(responses.get(name), Some(Ok(state)) if state.group.is_none());

@@ -37,8 +37,12 @@ pub(super) async fn compact(
             (metrics.snapshot.index(), metrics.last_applied.index())
         };
 
-        // These calls fail only if openraft has stopped. openraft never purges beyond the snapshot.
-        if last_in_snapshot < last_applied.min(Some(last_to_purge)) {
+        // openraft never purges beyond the snapshot, and a snapshot covers only applied entries. `None` precedes
+        // every index.
+        let needs_snapshot = last_in_snapshot < last_applied.min(Some(last_to_purge));
+
+        // These calls fail only if openraft has stopped.
+        if needs_snapshot {
             let _ = raft.trigger().snapshot().await;
         }
         let _ = raft.trigger().purge_log(last_to_purge).await;

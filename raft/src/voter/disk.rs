@@ -148,6 +148,7 @@ pub(super) async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.map_err(|error| format!("is damaged: {error}"))?
 }
 
+/// Commits all waiting writes in one transaction, again and again, until the file is closed.
 async fn write_all(database: Arc<Database>, mut requests: mpsc::UnboundedReceiver<DiskRequest>) {
     let mut batch = Vec::new();
     let mut result = Ok(());
@@ -176,6 +177,7 @@ async fn write_all(database: Arc<Database>, mut requests: mpsc::UnboundedReceive
         }
     }
 
+    // Dropping the database writes to its file, so it must not run on the voter's thread.
     let _ = tokio::task::spawn_blocking(|| drop(database)).await;
     if let Some(done) = close_request {
         done.io_completed(Ok(()));

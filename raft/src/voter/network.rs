@@ -121,8 +121,10 @@ impl Client {
         option: &RPCOption,
     ) -> Rpc<AppendEntriesResponse<Types>> {
         let vote = request.vote;
-        let previous = request.prev_log_id;
-        let acknowledged = self.acknowledged(vote)?;
+        self.check_not_reverted(vote)?;
+        // Read before the request is sent. An entry that the follower acknowledges later may not have been in its
+        // log when it handled this request, so a conflict about that entry would prove nothing.
+        let acknowledged = self.reversions.acknowledged(self.id, vote);
 
         let append = Append::new(self.id, request);
         let appended = if self.is_for_heartbeats {
@@ -141,8 +143,8 @@ impl Client {
                 self.reversions.acknowledge(self.id, vote, last_log_id(request));
             }
             AppendEntriesResponse::PartialSuccess(last) => self.reversions.acknowledge(self.id, vote, last),
-            // The follower lacks an entry that it had acknowledged.
-            AppendEntriesResponse::Conflict if previous.is_some() && previous <= acknowledged => {
+            AppendEntriesResponse::Conflict if covers(acknowledged, request.prev_log_id) => {
+                // The follower lacks an entry that it had acknowledged.
                 let why = self.reversions.report(self.id, vote, &self.group.name, &self.name);
                 return Err(self.unreachable(why).into());
             }
@@ -164,10 +166,15 @@ impl Client {
         Ok(response.into_stream_result(request.prev_log_id, last_log_id(&request)))
     }
 
-    /// Returns the last entry that the target voter has acknowledged. Fails if its log has reverted.
-    fn acknowledged(&self, vote: Vote) -> Result<Option<LogId>, Unreachable<Types>> {
-        self.reversions.acknowledged(self.id, vote).map_err(|why| self.unreachable(why))
+    /// Fails if the target voter is known to have lost entries that it had acknowledged.
+    fn check_not_reverted(&self, vote: Vote) -> Result<(), Unreachable<Types>> {
+        self.reversions.check(self.id, vote).map_err(|why| self.unreachable(why))
     }
+}
+
+/// Returns `true` if a log that ends at `last` includes `entry`.
+fn covers(last: Option<LogId>, entry: Option<LogId>) -> bool {
+    last.zip(entry).is_some_and(|(last, entry)| entry <= last)
 }
 
 /// Returns the entry at which the follower's log matches the leader's once the request has succeeded.
@@ -191,11 +198,11 @@ impl InFlight {
     }
 
     /// Marks the oldest in-flight append request as answered. Returns `true` if openraft should receive the
-    /// response, which excludes a success if the next request ends with the same log entry.
+    /// response, which excludes a success if the next request ends with no later log entry.
     fn complete(&self, response: &Rpc<StreamAppendResult<Types>>) -> bool {
         let mut requests = self.requests();
-        let completed = requests.pop_front();
-        let is_repeated = requests.front().is_some_and(|next| Some(*next) <= completed);
+        let Some(completed_end) = requests.pop_front() else { return true };
+        let is_repeated = requests.front().is_some_and(|next_end| *next_end <= completed_end);
         let is_success = matches!(response, Ok(Ok(_)));
         !(is_success && is_repeated)
     }
@@ -257,7 +264,7 @@ impl RaftNetworkV2<Types> for Client {
         cancelled: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        self.acknowledged(vote)?;
+        self.check_not_reverted(vote)?;
         let peer = self.peer(APPEND_TIMEOUT).await?;
         let type_check = self.peer_types.require(&peer, Part::State, APPEND_TIMEOUT).await;
         type_check.map_err(|why| self.unreachable(why))?;

@@ -46,13 +46,17 @@ impl Reversions {
         if follower.vote == vote { Some(update(follower)) } else { None }
     }
 
-    /// Returns the last entry that the follower has acknowledged. Fails if its log has reverted.
-    pub(super) fn acknowledged(&self, id: u64, vote: Vote) -> Result<Option<LogId>, String> {
-        let read = |follower: &mut Follower| match &follower.problem {
-            Some(problem) => Err(problem.clone()),
-            None => Ok(follower.acknowledged),
-        };
-        self.update(id, vote, read).unwrap_or(Ok(None))
+    /// Fails with a description of the problem if the follower's log has reverted.
+    pub(super) fn check(&self, id: u64, vote: Vote) -> Result<(), String> {
+        match self.update(id, vote, |follower| follower.problem.clone()).flatten() {
+            Some(problem) => Err(problem),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the last entry that the follower has acknowledged.
+    pub(super) fn acknowledged(&self, id: u64, vote: Vote) -> Option<LogId> {
+        self.update(id, vote, |follower| follower.acknowledged).flatten()
     }
 
     pub(super) fn acknowledge(&self, id: u64, vote: Vote, last: Option<LogId>) {

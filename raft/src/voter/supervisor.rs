@@ -1,7 +1,7 @@
 //! Supervises a voter: restarts openraft after each failure, until the voter or its node is stopped.
 
 use std::cell::RefCell;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -70,8 +70,9 @@ async fn run(settings: VoterBuilder, owner: Owner, report: oneshot::Sender<Resul
     let readiness = readiness_check(&settings, is_ready.clone());
     let _ = report.send(Ok(Voter { stop, ended, readiness }));
 
-    let stop_signal = wait_for_stop(&settings, stop_request);
-    let supervision = supervise(&settings, &owner, session, &current, &is_ready, stop_signal);
+    let supervisor =
+        Supervisor { settings: &settings, owner: &owner, current: &current, is_ready: &is_ready };
+    let supervision = supervisor.supervise(session, wait_for_stop(&settings, stop_request));
     if let Err(why) = panics::catch(supervision).await {
         let group = &*settings.group.name;
         tracing::error!(group, why, "the voter's supervisor panicked; the voter has stopped");
@@ -97,55 +98,81 @@ async fn wait_for_stop(settings: &VoterBuilder, stop_request: oneshot::Receiver<
     }
 }
 
-/// Runs `session`, and a new session after each failure, until `stop_signal` resolves.
-async fn supervise(
-    settings: &VoterBuilder,
-    owner: &Owner,
-    mut session: Rc<Session>,
-    current: &Current,
-    is_ready: &AtomicBool,
-    stop_signal: impl Future<Output = ()>,
-) {
-    let mut stop_signal = pin!(stop_signal);
-    let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
-    loop {
-        let start = Instant::now();
-        let id = session.store.id;
-        let failure = tokio::select! {
-            result = panics::catch(work(&session, settings.log_size, is_ready)) => match result {
-                Ok(reason) | Err(reason) => Some(reason),
-            },
-            () = &mut stop_signal => None,
-        };
+struct Supervisor<'a> {
+    settings: &'a VoterBuilder,
+    owner: &'a Owner,
+    /// Tells the voter's message handlers which session to use.
+    current: &'a Current,
+    is_ready: &'a AtomicBool,
+}
 
-        if failure.is_none() && settings.group.node().is_ok() {
-            session.transfer_leadership(Duration::MAX).await;
-        }
-        let reason = failure.clone().unwrap_or_else(|| "the voter has stopped".to_owned());
-        *current.borrow_mut() = Err(NotRunning { id, reason });
-        is_ready.store(false, Relaxed);
-        session.close().await;
+impl Supervisor<'_> {
+    /// Runs `session`, and a new session after each failure, until `stop_signal` resolves.
+    async fn supervise(&self, mut session: Rc<Session>, stop_signal: impl Future<Output = ()>) {
+        let mut stop_signal = pin!(stop_signal);
+        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
+        loop {
+            let start = Instant::now();
+            let failure = tokio::select! {
+                result = panics::catch(work(&session, self.settings.log_size, self.is_ready)) => match result {
+                    Ok(reason) | Err(reason) => reason,
+                },
+                () = &mut stop_signal => break,
+            };
 
-        let Some(mut why) = failure else { return };
-        if start.elapsed() > MAX_BACKOFF {
-            backoff.reset();
-        }
-        session = loop {
-            let delay = backoff.next_delay();
-            tracing::error!(group = &*settings.group.name, why, again_in = ?delay, "the voter has failed");
-            tokio::select! {
-                () = sleep(delay) => {}
-                () = &mut stop_signal => return,
+            self.close(&session, failure.clone()).await;
+            // A session that has run for a while does not belong to a series of failures.
+            if start.elapsed() > MAX_BACKOFF {
+                backoff.reset();
             }
 
-            why = match panics::catch(Session::start(settings, owner)).await {
-                Ok(Ok(session)) => break Rc::new(session),
+            let restarted = self.restart(session.store.id, failure, &mut backoff, stop_signal.as_mut()).await;
+            let Some(restarted) = restarted else { return };
+            session = Rc::new(restarted);
+            *self.current.borrow_mut() = Ok(session.clone());
+        }
+
+        // The transfer needs the node's links.
+        if self.settings.group.node().is_ok() {
+            session.transfer_leadership(Duration::MAX).await;
+        }
+        self.close(&session, "the voter has stopped".to_owned()).await;
+    }
+
+    async fn close(&self, session: &Session, reason: String) {
+        self.report_not_running(session.store.id, reason);
+        self.is_ready.store(false, Relaxed);
+        session.close().await;
+    }
+
+    /// Tries to start a new session until that succeeds, with a delay before each attempt. `why` describes the
+    /// latest failure. Returns `None` if `stop_signal` resolves first.
+    async fn restart(
+        &self,
+        id: u64,
+        mut why: String,
+        backoff: &mut Backoff,
+        mut stop_signal: Pin<&mut impl Future<Output = ()>>,
+    ) -> Option<Session> {
+        loop {
+            let delay = backoff.next_delay();
+            tracing::error!(group = &*self.settings.group.name, why, again_in = ?delay, "the voter has failed");
+            tokio::select! {
+                () = sleep(delay) => {}
+                () = &mut stop_signal => return None,
+            }
+
+            why = match panics::catch(Session::start(self.settings, self.owner)).await {
+                Ok(Ok(session)) => return Some(session),
                 Ok(Err(file_problem)) => format!("its file {file_problem}"),
                 Err(panic) => panic,
             };
-            *current.borrow_mut() = Err(NotRunning { id, reason: why.clone() });
-        };
-        *current.borrow_mut() = Ok(session.clone());
+            self.report_not_running(id, why.clone());
+        }
+    }
+
+    fn report_not_running(&self, id: u64, reason: String) {
+        *self.current.borrow_mut() = Err(NotRunning { id, reason });
     }
 }
 
