@@ -34,7 +34,8 @@ impl LastContact {
         }
     }
 
-    /// Records an ack for a ping that was sent at `sent`.
+    /// Records an ack for a ping that was sent at `sent`. If the ack ends a gap in contact that was long
+    /// enough for peers to declare this node dead, the node remains [in doubt](Self::doubt) for some time.
     pub fn answered(&mut self, sent: Instant, now: Instant, config: &Config, members: usize) {
         if let Some(last) = self.last
             && sent.saturating_duration_since(last) > Self::limit(config, members)

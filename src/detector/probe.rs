@@ -14,6 +14,9 @@
 //!                               └─ ping over a stream ──┴───────────────────────────► suspect
 //! ```
 //!
+//! The score is the node's [local health](Awareness): it rises when this node may be at fault for failed
+//! probes. The ring is the order of the members by the hashes of their IDs.
+//!
 //! Besides a random member, the node probes its neighbour on the ring in a second, concurrent round. This
 //! ensures that every member is pinged about once per probe interval, which random selection alone does not.
 //! A round ends early if the prober and all its helpers find the target's host unreachable (see
@@ -113,11 +116,14 @@ pub struct Detector {
     /// The round-trip time over all members.
     round_trip: RoundTrip,
     /// The round-trip time and loss rate of each member.
-    members: MemberRoundTrips,
+    member_stats: MemberRoundTrips,
     order: ProbeOrder,
     neighbour: Neighbour,
+    /// Chooses suspects to probe, in case this node has missed the message that declared them dead.
     missed_verdicts: MissedVerdicts,
+    /// Which of the last few direct pings were lost, over all members.
     losses: RecentLosses,
+    /// The connections that members have recently closed unexpectedly.
     closes: Closes,
     /// Start time of the next random round and of the next neighbour round, indexed by [`ProbeKind`]. `None`
     /// if that kind is disabled.
@@ -126,13 +132,15 @@ pub struct Detector {
     rounds: [Option<ProbeRound>; 3],
     /// The pending pings, by sequence number.
     expected: SortedMap<u32, ExpectedAnswer>,
-    late: LatePings,
+    /// The direct pings of rounds that have ended, whose acks may still arrive.
+    late_pings: LatePings,
+    /// The pings that this node has sent as another node's helper.
     relays: RelayedPings,
     checks: LivenessChecks,
     /// The timeouts of the application's pings, by sequence number.
     application_pings: TimerQueue<u32>,
     /// Number of random rounds that started while this node was unhealthy.
-    degraded: u64,
+    degraded_rounds: u64,
     /// The digest that this node's membership view had when it was last compared with a peer's digest. `None`
     /// if the two digests matched.
     last_mismatched_digest: Option<u32>,
@@ -156,7 +164,7 @@ impl Detector {
         Self {
             health: Awareness::new(config.awareness_max_multiplier),
             round_trip: RoundTrip::default(),
-            members: MemberRoundTrips::default(),
+            member_stats: MemberRoundTrips::default(),
             config,
             order: ProbeOrder::default(),
             neighbour: Neighbour::default(),
@@ -166,11 +174,11 @@ impl Detector {
             next_probe,
             rounds: [None, None, None],
             expected: SortedMap::new(),
-            late: LatePings::default(),
+            late_pings: LatePings::default(),
             relays: RelayedPings::default(),
             checks: LivenessChecks::default(),
             application_pings: TimerQueue::default(),
-            degraded: 0,
+            degraded_rounds: 0,
             last_mismatched_digest: None,
             last_acked_ping: None,
         }
@@ -190,19 +198,19 @@ impl Detector {
     /// Returns the send time of the most recent missed ping to the member `id`. A ping is missed if its probe
     /// round ended without a direct ack. Only the last few missed pings are remembered.
     pub fn missed_since(&self, id: &NodeId) -> Option<Instant> {
-        self.late.last_sent_to(id)
+        self.late_pings.last_sent_to(id)
     }
 
     /// Returns `true` if the [missed ping](Self::missed_since) that was sent to the member `id` at `sent` has
     /// not received a late ack either.
     pub fn is_still_missed(&self, id: &NodeId, sent: Instant) -> bool {
-        self.late.contains(id, sent)
+        self.late_pings.contains(id, sent)
     }
 
     /// Returns the number of probe rounds that were extended beyond the probe interval because of poor local
     /// health.
     pub fn degraded_rounds(&self) -> u64 {
-        self.degraded
+        self.degraded_rounds
     }
 
     /// Adds `delta` to the local health score. Used for signs of poor health that are observed outside the
@@ -218,17 +226,17 @@ impl Detector {
 
     /// Returns the per-member round-trip times and loss rates.
     pub fn members(&self) -> &MemberRoundTrips {
-        &self.members
+        &self.member_stats
     }
 
     /// Returns `true` if the detector is waiting for a response with this sequence number.
     pub fn expects(&self, seq: u32) -> bool {
-        self.expected.contains_key(&seq) || self.late.get(seq).is_some()
+        self.expected.contains_key(&seq) || self.late_pings.get(seq).is_some()
     }
 
     /// Returns the destination of the direct probe or application ping with this sequence number.
     pub fn pinged(&self, seq: u32) -> Option<SocketAddr> {
-        if let Some(ping) = self.late.get(seq) {
+        if let Some(ping) = self.late_pings.get(seq) {
             return Some(ping.to);
         }
 
@@ -249,7 +257,7 @@ impl Detector {
 
     /// Resets the packet loss statistics of a member that has rejoined after being declared dead.
     pub fn returned(&mut self, id: &NodeId) {
-        self.members.forget_losses(id);
+        self.member_stats.forget_losses(id);
     }
 
     /// Discards the order in which members are probed, so that the next probe reshuffles all members. The
@@ -295,7 +303,8 @@ impl Detector {
         let Some(round) = &self.rounds[kind as usize] else { return };
 
         if self.was_stalled(round.deadline, now) {
-            // The ack may still be unread, so discard the round without suspecting its target.
+            // The ack may still be unread, so discard the round without suspecting its target. The stall
+            // counts against this node's own health instead.
             self.end_round(kind);
             self.update_health(kind, 1);
         } else if now >= round.deadline {
@@ -419,8 +428,8 @@ impl Detector {
             return accusation(member, view.local());
         }
 
-        // Flap damping lists the member as dead, although it has already refuted its death. A member with an
-        // older version would only repeat the refutation.
+        // The member is on probation: it has refuted its death, but flap damping still lists it as dead.
+        // Before protocol version 4, a member does not understand this notice, and would only refute again.
         if !self.config.wire.has_version_4(member.versions) {
             return None;
         }
@@ -429,7 +438,10 @@ impl Detector {
         Some(Message::Dead(notice))
     }
 
-    /// Handles a received ack. `sender_run` identifies the node instance that encrypted the ack, and is
+    /// Handles a received ack. An ack that arrives after its round has ended still counts as a round-trip
+    /// sample and as contact with a peer.
+    ///
+    /// `sender_run` identifies the node instance that encrypted the ack, and is
     /// [`NodeId::ANY_RUN`] if encryption is off.
     ///
     /// # Errors
@@ -442,7 +454,7 @@ impl Detector {
         now: Instant,
     ) -> Result<Option<Action>, ProbeDropReason> {
         let seq = ack.seq;
-        if let Some(late_ping) = self.late.remove(seq) {
+        if let Some(late_ping) = self.late_pings.remove(seq) {
             let rtt = now.saturating_duration_since(late_ping.sent);
             self.round_trip.note_any(rtt);
             self.last_acked_ping = self.last_acked_ping.max(Some(late_ping.sent));
@@ -456,7 +468,7 @@ impl Detector {
                 // The target is alive, but its direct ping or the ack to that ping was lost.
                 if let Some(round) = self.end_successful_round(kind) {
                     self.losses.note_lost();
-                    self.members.note_lost(&round.target.id);
+                    self.member_stats.note_lost(&round.target.id);
                 }
                 Ok(None)
             }
@@ -474,7 +486,9 @@ impl Detector {
         }
     }
 
-    /// Ends a round whose direct ping was acknowledged, and records the round-trip time.
+    /// Ends a round whose direct ping was acknowledged, records the round-trip time, and checks the digest in
+    /// the ack for missed updates. An ack that took longer than `probe_timeout` counts as a loss in the
+    /// member's statistics, and yields no action.
     fn on_direct_ack(
         &mut self,
         kind: ProbeKind,
@@ -483,8 +497,8 @@ impl Detector {
         now: Instant,
     ) -> Result<Option<Action>, ProbeDropReason> {
         let round = self.end_successful_round(kind).ok_or(ProbeDropReason::UnknownSequence)?;
-        // Ending a round always records its direct ping as unacknowledged.
-        self.late.remove(ack.seq);
+        // Ending a round adds its direct ping to the late pings, but this ping needs no further ack.
+        self.late_pings.remove(ack.seq);
 
         let rtt = now.saturating_duration_since(round.sent);
         self.record_direct_ack(&round, rtt);
@@ -497,10 +511,10 @@ impl Detector {
 
         let id = round.target.id.clone();
         if rtt > self.config.probe_timeout {
-            self.members.note_lost(&id);
+            self.member_stats.note_lost(&id);
             return Ok(None);
         }
-        self.members.note(&id, rtt);
+        self.member_stats.note(&id, rtt);
 
         if has_missed_updates {
             self.schedule_suspect_probe(view, now);
@@ -510,20 +524,22 @@ impl Detector {
 
     /// Updates the estimates of the network's round-trip time and packet loss.
     fn record_direct_ack(&mut self, round: &ProbeRound, rtt: Duration) {
+        // The smoothed estimate gets a capped sample. The median gets the true one, to detect a slow network.
         self.round_trip.note(rtt.min(self.config.probe_timeout));
         self.round_trip.note_any(rtt);
 
         let id = &round.target.id;
         if rtt <= self.connect_timeout() {
-            self.members.mark_prompt(id);
+            self.member_stats.mark_prompt(id);
         }
         // One slow member must not make the network look lossy, which would delay other verdicts.
-        if self.members.may_be_slow(id) {
+        if self.member_stats.may_be_slow(id) {
             return;
         }
+        // An ack that arrives after the direct phase has missed its timeout, and so counts as a loss.
         match round.phase {
-            ProbePhase::Direct(_) => self.losses.note_delivered(),
-            ProbePhase::Indirect(_) | ProbePhase::Alone { .. } => self.losses.note_lost(),
+            ProbePhase::Direct { .. } => self.losses.note_delivered(),
+            ProbePhase::Indirect { .. } | ProbePhase::Alone { .. } => self.losses.note_lost(),
         }
     }
 
@@ -553,10 +569,10 @@ impl Detector {
         };
         let round = self.rounds[kind as usize].as_mut().ok_or(ProbeDropReason::UnknownSequence)?;
 
-        round.helpers[helper_index].nacked = true;
-        if round.helpers.iter().all(|helper| helper.nacked) {
+        round.helpers[helper_index].has_nacked = true;
+        if round.helpers.iter().all(|helper| helper.has_nacked) {
             // No request needs to be repeated.
-            round.phase = ProbePhase::Indirect(None);
+            round.phase = ProbePhase::Indirect { retry_at: None };
         }
         Ok(())
     }
@@ -570,10 +586,10 @@ impl Detector {
         }
 
         if let Some(round) = self.rounds.iter_mut().flatten().find(|round| round.seq == seq) {
-            round.direct = false;
+            round.was_ping_sent = false;
             // Stop waiting for the ack, so that the indirect pings start immediately.
-            if matches!(round.phase, ProbePhase::Direct(_)) {
-                round.phase = ProbePhase::Direct(now);
+            if matches!(round.phase, ProbePhase::Direct { .. }) {
+                round.phase = ProbePhase::Direct { until: now };
             }
         }
         None

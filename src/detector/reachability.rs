@@ -42,7 +42,7 @@ pub struct Reachability {
     /// node is already considered unreachable, this is the time of the next reachability check instead.
     due: Option<Instant>,
     /// Number of consecutive observation rounds in which no peer probed this node.
-    silent: u32,
+    unprobed_rounds: u32,
     /// The peers that have declared this node dead since the last incoming probe.
     witnesses: Vec<Name>,
 }
@@ -50,7 +50,7 @@ pub struct Reachability {
 impl Reachability {
     /// Creates the initial state, in which the node is assumed to be reachable.
     pub fn new(config: &Config) -> Self {
-        Self { interval: config.suspicion_base(), due: None, silent: 0, witnesses: Vec::new() }
+        Self { interval: config.suspicion_base(), due: None, unprobed_rounds: 0, witnesses: Vec::new() }
     }
 
     /// Records that a peer suspects this node.
@@ -71,19 +71,19 @@ impl Reachability {
     pub fn probed(&mut self) -> bool {
         let was_unreachable = self.is_unreachable();
         self.due = None;
-        self.silent = 0;
+        self.unprobed_rounds = 0;
         self.witnesses.clear();
         was_unreachable
     }
 
     /// Returns `true` if no peer has suspected this node or declared it dead since the last incoming probe.
     pub fn is_calm(&self) -> bool {
-        self.due.is_none() && self.silent == 0 && self.witnesses.is_empty()
+        self.due.is_none() && self.unprobed_rounds == 0 && self.witnesses.is_empty()
     }
 
     /// Returns `true` if peers appear to be unable to reach this node.
     pub fn is_unreachable(&self) -> bool {
-        self.silent >= UNREACHABLE_AFTER_ROUNDS
+        self.unprobed_rounds >= UNREACHABLE_AFTER_ROUNDS
     }
 
     /// Returns the peers that have declared this node dead since the last incoming probe. The peers are
@@ -102,6 +102,7 @@ impl Reachability {
     pub fn on_time(&mut self, now: Instant) -> bool {
         let Some(due) = self.due else { return false };
         let Some(lateness) = now.checked_duration_since(due) else { return false };
+        // Only an incoming probe ends this state, so there are no more rounds to count.
         if self.is_unreachable() {
             self.due = Some(now + self.interval);
             return false;
@@ -117,8 +118,10 @@ impl Reachability {
         let is_declared_dead = !self.witnesses.is_empty();
         let max_rounds =
             if is_declared_dead { UNREACHABLE_AFTER_ROUNDS } else { UNREACHABLE_AFTER_ROUNDS - 1 };
-        self.silent = (self.silent + 1).min(max_rounds);
+        self.unprobed_rounds = (self.unprobed_rounds + 1).min(max_rounds);
 
+        // A further round starts only with the next suspicion, so the timer stops while the node is
+        // reachable.
         let is_unreachable = self.is_unreachable();
         self.due = is_unreachable.then(|| now + self.interval);
         is_unreachable

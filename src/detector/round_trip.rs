@@ -18,9 +18,9 @@ pub struct RoundTrip {
     deviation: Duration,
     /// Ring buffer of recent round-trip time samples, including samples from acks that arrived after their
     /// timeout.
-    last: [Duration; MEDIAN_WINDOW],
+    recent_samples: [Duration; MEDIAN_WINDOW],
     /// Number of samples that were ever added to the ring buffer.
-    answers: usize,
+    total_samples: usize,
     /// Median of the recent round-trip time samples.
     usual: Duration,
 }
@@ -42,11 +42,11 @@ impl RoundTrip {
     /// Adds a round-trip time sample to the window from which the median is computed. Call this for every
     /// ack, including acks that arrived after their timeout.
     pub fn note_any(&mut self, rtt: Duration) {
-        self.last[self.answers % MEDIAN_WINDOW] = rtt;
-        self.answers += 1;
+        self.recent_samples[self.total_samples % MEDIAN_WINDOW] = rtt;
+        self.total_samples += 1;
 
-        let mut window = self.last;
-        let sample_count = self.answers.min(MEDIAN_WINDOW);
+        let mut window = self.recent_samples;
+        let sample_count = self.total_samples.min(MEDIAN_WINDOW);
         let samples = &mut window[..sample_count];
         samples.sort_unstable();
         self.usual = samples[(sample_count - 1) / 2];

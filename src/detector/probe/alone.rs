@@ -27,7 +27,8 @@ impl Detector {
             && self.is_pinged_over_streams(&round.target)
     }
 
-    /// Repeats the ping, or concludes that the host is unreachable once all repeats have gone unanswered.
+    /// Repeats the ping, or concludes that the host is unreachable once all repeats have gone unanswered. The
+    /// connection attempt, which started before the first call, continues in the meantime.
     pub(super) fn probe_alone(
         &mut self,
         round: &mut ProbeRound,
@@ -43,7 +44,7 @@ impl Detector {
                 return;
             }
             ProbePhase::Alone { repeats, .. } => repeats,
-            ProbePhase::Direct(_) | ProbePhase::Indirect(_) => 0,
+            ProbePhase::Direct { .. } | ProbePhase::Indirect { .. } => 0,
         };
 
         // A separate sequence number keeps these acks out of the round-trip times.
@@ -52,18 +53,19 @@ impl Detector {
 
         let ping = Ping { seq, target: round.target.id.clone(), from: view.local().id.clone() };
         actions.push(Action::send(&round.target, Message::Ping(ping), Piggyback::No));
-        round.phase = ProbePhase::Alone { due: now + self.ack_wait(), repeats: repeats + 1 };
+        round.phase = ProbePhase::Alone { due: now + self.dial_delay(), repeats: repeats + 1 };
     }
 
     /// Stops repeating the ping, and ends the round early if the host is unreachable. `due` is the time for
     /// which this step was scheduled.
     fn conclude_alone(&self, round: &mut ProbeRound, due: Instant, now: Instant) {
-        round.phase = ProbePhase::Indirect(None);
+        // This phase has no further step, so the round only waits for its deadline.
+        round.phase = ProbePhase::Indirect { retry_at: None };
         // If this node was stalled, the connection may have been established in the meantime.
-        round.is_silent_alone = now <= due + MAX_NACK_LATENESS;
+        round.has_waited_alone = now <= due + MAX_NACK_LATENESS;
 
         let is_unreachable = self.unreachable_evidence(round).is_some();
-        if is_unreachable && !self.members.may_be_slow(&round.target.id) {
+        if is_unreachable && !self.member_stats.may_be_slow(&round.target.id) {
             round.deadline = now;
         }
     }

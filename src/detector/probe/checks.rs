@@ -1,8 +1,8 @@
 //! Liveness checks: unscheduled probes that follow a name conflict.
 //!
-//! Another instance (the claimant) may claim a member's name at a different address. The member has then
-//! probably restarted at that address, and its dead message is late or lost. The member's next regular probe
-//! may be minutes away, so the detector checks it out of turn:
+//! Another instance (the claimant) may claim the name of a member (the holder) at a different address. The
+//! member has then probably restarted at that address, and its dead message is late or lost. The member's
+//! next regular probe may be minutes away, so the detector checks it out of turn:
 //!
 //! ```text
 //!                                           ┌─ ack ────────────────────► alive
@@ -71,21 +71,20 @@ impl LivenessCheck {
         }
     }
 
-    /// Returns the action to take after a liveness check has finished. `failure` is `None` if the target
-    /// responded.
-    fn outcome(self, failure: Option<Evidence>) -> Option<Action> {
+    /// Ends a check whose target has responded. A claimant is reported as running. A holder simply keeps its
+    /// name.
+    fn succeed(self) -> Option<Action> {
+        let (CheckStep::Dial(..) | CheckStep::End(..)) = self.step else { return None };
+        let CheckTarget::Claimant(claimant) = self.target else { return None };
+        let alive = Box::new(Alive::of(&claimant));
+        Some(Action::Found { alive })
+    }
+
+    /// Ends a check whose target has not responded. A holder becomes suspect. A claimant is ignored.
+    fn fail(self, evidence: Evidence) -> Option<Action> {
         let (CheckStep::Dial(_, pinged) | CheckStep::End(_, pinged)) = self.step else { return None };
-        match (self.target, failure) {
-            (CheckTarget::Holder(id), Some(evidence)) => {
-                Some(Action::Accuse { id, incarnation: pinged.incarnation, evidence })
-            }
-            (CheckTarget::Claimant(claimant), None) => {
-                let alive = Box::new(Alive::of(&claimant));
-                Some(Action::Found { alive })
-            }
-            // A holder that responds keeps its name, and an unresponsive claimant is ignored.
-            (CheckTarget::Holder(_), None) | (CheckTarget::Claimant(_), Some(_)) => None,
-        }
+        let CheckTarget::Holder(id) = self.target else { return None };
+        Some(Action::Accuse { id, incarnation: pinged.incarnation, evidence })
     }
 }
 
@@ -204,7 +203,7 @@ impl Detector {
         let ping = Ping { seq, target: member.id.clone(), from: view.local().id.clone() };
         actions.push(Action::send(&member, Message::Ping(ping), Piggyback::No));
 
-        let dial_at = now + self.ack_wait();
+        let dial_at = now + self.dial_delay();
         self.checks.reschedule(target, CheckStep::Dial(seq, member), dial_at);
     }
 
@@ -216,20 +215,22 @@ impl Detector {
 
         let healthy = self.health.score() == 0;
         let evidence = Evidence::NoAnswer { direct: true, helpers: 0, nacks: 0, healthy };
-        check.outcome(Some(evidence))
+        check.fail(evidence)
     }
 
     /// Handles the response to a liveness check, which is either a UDP ack or the outcome of a stream ping.
     pub(super) fn on_check_response(&mut self, seq: u32, finding: Finding) -> Option<Action> {
-        let failure = match finding {
-            Finding::Alive => None,
-            Finding::Refused => Some(Evidence::Refused),
+        match finding {
+            Finding::Alive => self.remove_check(seq)?.succeed(),
+            Finding::Refused => self.remove_check(seq)?.fail(Evidence::Refused),
             // The UDP ping may still be acknowledged.
-            Finding::Vacant | Finding::Unreachable | Finding::Inconclusive => return None,
-        };
+            Finding::Vacant | Finding::Unreachable | Finding::Inconclusive => None,
+        }
+    }
 
+    /// Stops waiting for the ping `seq`, and returns its check.
+    fn remove_check(&mut self, seq: u32) -> Option<LivenessCheck> {
         self.expected.remove(&seq);
-        let check = self.checks.remove(seq)?;
-        check.outcome(failure)
+        self.checks.remove(seq)
     }
 }

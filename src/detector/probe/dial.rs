@@ -77,6 +77,7 @@ pub(super) enum Finding {
     Vacant,
     /// The connection attempt has not reached the member's host.
     Unreachable,
+    /// The dial shows nothing, for example because the process is only stalled.
     Inconclusive,
 }
 
@@ -84,12 +85,18 @@ pub(super) enum Finding {
 fn interpret(outcome: DialOutcome, route: Route, after_fin: bool) -> Finding {
     match outcome {
         DialOutcome::Answered => Finding::Alive,
-        DialOutcome::Refused if !route.is_proxied && route.has_udp => Finding::Refused,
-        DialOutcome::Refused if !route.is_proxied && after_fin => Finding::Vacant,
-        DialOutcome::Refused | DialOutcome::HostUnreachable => Finding::Unreachable,
+        DialOutcome::HostUnreachable => Finding::Unreachable,
+        // The table's "no response" is a dial that is still pending. This dial has already ended.
+        DialOutcome::Unanswered => Finding::Inconclusive,
+
+        DialOutcome::Refused if route.is_proxied => Finding::Unreachable,
+        DialOutcome::Refused if route.has_udp => Finding::Refused,
+        DialOutcome::Refused if after_fin => Finding::Vacant,
+        DialOutcome::Refused => Finding::Unreachable,
+
         DialOutcome::Closed if after_fin && route.has_udp => Finding::Vacant,
         DialOutcome::Closed if after_fin || route.is_proxied => Finding::Unreachable,
-        DialOutcome::Closed | DialOutcome::Unanswered => Finding::Inconclusive,
+        DialOutcome::Closed => Finding::Inconclusive,
     }
 }
 
@@ -130,6 +137,7 @@ impl Detector {
         let target = self.dial_target(seq, expected).ok_or(ProbeDropReason::UnknownSequence)?;
 
         let finding = self.finding(target, outcome, route, now);
+        // Any other finding ends the pending connection attempt, which would count as an unreachable host.
         if finding != Finding::Unreachable {
             self.stream_connected(seq);
         }
@@ -157,6 +165,7 @@ impl Detector {
         }
     }
 
+    /// Interprets a dial in the light of the target's recent close, the configuration and recent packet loss.
     fn finding(&self, target: &NodeId, outcome: DialOutcome, route: Route, now: Instant) -> Finding {
         let close = self.recent_close(target, now);
         let after_fin = close.is_some_and(|close| close.is_fin);
@@ -165,7 +174,8 @@ impl Detector {
 
         match interpret(outcome, route, after_fin) {
             Finding::Refused | Finding::Vacant if !self.config.count_refusals => Finding::Inconclusive,
-            // Only the unanswered pings distinguish a crash from a proxy that restarts.
+            // Only the unanswered UDP pings distinguish a crash from a proxy that restarts, and on a lossy
+            // network they prove nothing.
             Finding::Vacant if outcome == DialOutcome::Closed && self.losses.is_lossy() => {
                 Finding::Unreachable
             }
@@ -180,7 +190,7 @@ impl Detector {
         finding: Finding,
         view: &View,
     ) -> Result<Actions, ProbeDropReason> {
-        // A node that has left does not suspect anyone.
+        // Only a refusal is reported before the nack is due. A node that has left does not suspect anyone.
         if finding != Finding::Refused || view.local().state == MemberState::Left {
             return Ok(Actions::new());
         }
@@ -207,16 +217,17 @@ impl Detector {
         // A process that exits may close its connections just before its listener, so try once more.
         if kind == ProbeKind::Closed && outcome == DialOutcome::Closed && !round.has_redialled {
             round.has_redialled = true;
-            round.dialling = true;
+            round.is_dial_pending = true;
             return smallvec![Action::stream_ping(round.seq, &round.target, round.deadline)];
         }
 
         match finding {
+            // The helpers dial after a quarter of the nack delay, and report a refusal immediately.
             Finding::Refused => round.on_exit(finding, nack_delay / 2, now),
-            // The helpers have nothing to report before their nacks.
+            // The helpers will see no refusal, so wait until their nacks have had time to arrive.
             Finding::Vacant => round.on_exit(finding, nack_delay + ack_timeout, now),
             // A round treats an unreachable host like a connection attempt that is still pending.
-            Finding::Unreachable => round.dialling = true,
+            Finding::Unreachable => round.is_dial_pending = true,
             Finding::Alive | Finding::Inconclusive => {}
         }
         Actions::new()
@@ -231,7 +242,7 @@ impl Detector {
         }
 
         let id = round.target.id.clone();
-        self.members.note_lost(&id);
+        self.member_stats.note_lost(&id);
         self.losses.note_lost();
         smallvec![Action::UdpLost { id }]
     }
@@ -240,13 +251,13 @@ impl Detector {
 impl ProbeRound {
     /// Records that the target's process has exited, and gives the helpers at most `max_wait` to confirm that.
     fn on_exit(&mut self, finding: Finding, max_wait: Duration, now: Instant) {
-        self.refused = true;
-        self.is_vacant = finding == Finding::Vacant;
+        self.is_port_closed = true;
+        self.needs_nacks_as_proof = finding == Finding::Vacant;
         self.deadline = self.deadline.min(now + max_wait);
 
         // Stop waiting for the direct ack, so that the helpers are asked immediately.
-        if matches!(self.phase, ProbePhase::Direct(_)) {
-            self.phase = ProbePhase::Direct(now);
+        if matches!(self.phase, ProbePhase::Direct { .. }) {
+            self.phase = ProbePhase::Direct { until: now };
         }
     }
 }

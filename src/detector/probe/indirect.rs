@@ -42,14 +42,20 @@ struct RelayedPing {
     /// The sequence number of the request, which the response must carry.
     requester_seq: u32,
     target: Arc<Member>,
-    /// The time at which a nack must be sent to the peer that requested the ping. Set when this node starts
-    /// connecting to the ping's target, and cleared when the connection attempt finishes.
-    dialling: Option<Instant>,
+    /// The connection attempt to the target, for as long as it has not reached the target's host.
+    pending_dial: Option<PendingDial>,
     /// Whether this node can report an unreachable host to the peer that requested the ping. Both nodes must
     /// use a protocol version that supports such reports.
     supports_silence_reports: bool,
     step: RelayStep,
+    /// The time after which even a late ack is not forwarded any more.
     expires: Instant,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct PendingDial {
+    /// The time at which the host counts as unreachable, and the nack is sent.
+    nack_due: Instant,
 }
 
 impl RelayedPing {
@@ -76,8 +82,9 @@ impl RelayedPing {
     fn timeout_response(&self, local: &Member, can_report_unreachable: bool, now: Instant) -> Action {
         let mut messages: SmallVec<[Message; 1]> = smallvec![self.nack()];
 
-        let is_unreachable = self.dialling.is_some_and(|nack_due| now <= nack_due + MAX_NACK_LATENESS);
+        let is_unreachable = self.pending_dial.is_some_and(|dial| now <= dial.nack_due + MAX_NACK_LATENESS);
         if is_unreachable && can_report_unreachable && self.supports_silence_reports {
+            // On the wire, the report is a suspect message with this evidence and no helpers of its own.
             let report = Suspect::of(&self.target, local.id.shared_name(), Evidence::Silent { helpers: 0 });
             messages.push(Message::Suspect(report));
         }
@@ -135,11 +142,11 @@ impl RelayedPings {
     /// Records that the connection attempt for the relayed ping `seq` has reached the target's host.
     pub(super) fn on_connected(&mut self, seq: u32) {
         if let Some(relay) = self.all.get_mut(&seq) {
-            relay.dialling = None;
+            relay.pending_dial = None;
         }
     }
 
-    /// Removes a relayed ping that has completed or expired.
+    /// Removes a relayed ping that has completed or expired. Its timer, if any, is ignored when it fires.
     fn end(&mut self, seq: u32) -> Option<RelayedPing> {
         let relay = self.all.remove(&seq)?;
         if let Some(count) = self.count_by_requester.get_mut(&relay.requester) {
@@ -213,7 +220,7 @@ impl Detector {
             requester_run: request.from.run(),
             requester_seq: request.seq,
             target: target.clone(),
-            dialling: None,
+            pending_dial: None,
             supports_silence_reports,
             step,
             expires: now + self.config.suspicion_base().max(self.config.probe_timeout),
@@ -229,7 +236,7 @@ impl Detector {
         let nack_due = now + self.config.nack_delay();
         let is_dial_useful = self.config.count_refusals || self.config.early_verdicts;
         if is_dial_useful && self.is_pinged_over_streams(target) {
-            (RelayStep::Dial(nack_due), now + self.ack_wait())
+            (RelayStep::Dial(nack_due), now + self.dial_delay())
         } else {
             (RelayStep::Nack, nack_due)
         }
@@ -246,7 +253,7 @@ impl Detector {
             match step {
                 RelayStep::Dial(nack_due) => {
                     relay.step = RelayStep::Nack;
-                    relay.dialling = Some(nack_due);
+                    relay.pending_dial = Some(PendingDial { nack_due });
                     relays.timers.set(seq, nack_due);
                     actions.push(Action::stream_ping(seq, &relay.target, relay.expires));
                 }

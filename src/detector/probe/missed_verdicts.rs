@@ -21,7 +21,7 @@ pub(super) struct MissedVerdicts {
     ///
     /// Suspicions are checked oldest first. A mismatch of membership digests triggers these probes, and the
     /// mismatch may be permanent. Each suspicion is therefore checked only once.
-    last: Option<(Instant, Name)>,
+    last_checked: Option<(Instant, Name)>,
 }
 
 impl MissedVerdicts {
@@ -35,8 +35,10 @@ impl MissedVerdicts {
         unchecked.min_by_key(|suspect| (suspect.since, suspect.name()))
     }
 
+    /// Suspicions are checked in the order of their start times, and then by name. All suspicions up to the
+    /// last checked one are therefore done.
     fn has_checked(&self, suspect: &Member) -> bool {
-        let Some((last_since, last_name)) = &self.last else { return false };
+        let Some((last_since, last_name)) = &self.last_checked else { return false };
         (suspect.since, suspect.name()) <= (*last_since, &**last_name)
     }
 
@@ -49,7 +51,7 @@ impl MissedVerdicts {
         self.is_due = false;
 
         let suspect = self.next_unchecked(view)?;
-        self.last = Some((suspect.since, suspect.id.shared_name().clone()));
+        self.last_checked = Some((suspect.since, suspect.id.shared_name().clone()));
         Some(suspect.clone())
     }
 }

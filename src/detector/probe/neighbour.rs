@@ -113,6 +113,7 @@ impl Detector {
         if let Some(last_acked) = self.last_acked_ping
             && let Some(frozen_limit) = self.config.frozen_limit()
         {
+            // The ping must leave one probe timeout earlier, so that its ack arrives within the limit.
             let latest_ping = last_acked + frozen_limit.saturating_sub(self.config.probe_timeout);
             postponed_until = postponed_until.min(latest_ping);
         }

@@ -81,7 +81,8 @@ impl ProbeOrder {
             return candidates.first().copied();
         }
 
-        // If several names have the same hash, the hash appears in the order once for each of them.
+        // If several names have the same hash, the hash appears in the order once for each of them. Its nth
+        // appearance stands for the nth of these members.
         let visited = &self.marks[..self.next];
         let earlier_entries = visited.iter().filter(|other| **other == mark).count();
         Some(candidates[earlier_entries % candidates.len()])

@@ -5,6 +5,16 @@
 //!    connection. It also asks a few peers, the helpers, to ping the target. A helper that receives no ack
 //!    responds with a nack.
 //! 3. At the deadline, this node suspects the target. The results of step 2 are its evidence.
+//!
+//! The three [kinds](ProbeKind) of round differ as follows:
+//!
+//! - A `Random` round follows these steps exactly. Only this kind affects the local health score, which
+//!   estimates whether this node is itself at fault.
+//! - A `Neighbour` round repeatedly probes the same member, so it avoids load: it dials first, and asks
+//!   helpers only if the connection is not established.
+//! - A `Closed` round starts when the target closes a connection, and dials together with the direct ping.
+//!
+//! The last two kinds suspect the target only if its port is closed or its host is unreachable.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -41,52 +51,53 @@ pub(super) struct ProbeRound {
     pub(super) deadline: Instant,
     pub(super) helpers: SmallVec<[Helper; 4]>,
     /// Whether the direct ping could be sent.
-    pub(super) direct: bool,
+    pub(super) was_ping_sent: bool,
     /// Whether dialling has shown that nothing listens on the target's port.
-    pub(super) refused: bool,
-    /// Whether the helpers cannot confirm the refusal, so that their nacks must serve as confirmations.
-    pub(super) is_vacant: bool,
+    pub(super) is_port_closed: bool,
+    /// Whether the helpers cannot see that the port is closed, for example because a proxy accepts their
+    /// connections. Their nacks then serve as confirmations.
+    pub(super) needs_nacks_as_proof: bool,
     /// Whether the connection attempt to the probed member has not reached the member's host so far.
-    pub(super) dialling: bool,
+    pub(super) is_dial_pending: bool,
+    /// Whether a `Closed` round has used its one extra dial.
     pub(super) has_redialled: bool,
     /// The sequence number of the pings that are repeated in a round without helpers.
     pub(super) repeat_seq: Option<u32>,
     /// Whether a round without helpers has waited long enough to report an unreachable host.
-    pub(super) is_silent_alone: bool,
+    pub(super) has_waited_alone: bool,
 }
 
 impl ProbeRound {
     /// Returns the time at which the next step of this probe round is due.
     pub(super) fn due(&self) -> Instant {
         match self.phase {
-            ProbePhase::Direct(due) | ProbePhase::Indirect(Some(due)) | ProbePhase::Alone { due, .. } => {
-                due.min(self.deadline)
-            }
-            ProbePhase::Indirect(None) => self.deadline,
+            ProbePhase::Direct { until: due }
+            | ProbePhase::Indirect { retry_at: Some(due) }
+            | ProbePhase::Alone { due, .. } => due.min(self.deadline),
+            ProbePhase::Indirect { retry_at: None } => self.deadline,
         }
     }
 
     /// Resends the indirect ping request to each helper that has sent neither an ack nor a nack, in case a
     /// packet was lost.
     fn repeat_indirect_pings(&mut self, local_id: &NodeId, actions: &mut Actions) {
-        self.phase = ProbePhase::Indirect(None);
-        let unresponsive = self.helpers.iter().filter(|helper| !helper.nacked);
+        self.phase = ProbePhase::Indirect { retry_at: None };
+        let unresponsive = self.helpers.iter().filter(|helper| !helper.has_nacked);
         actions.extend(unresponsive.map(|helper| helper.request(&self.target, local_id)));
     }
 
     fn nacking_helpers(&self) -> impl Iterator<Item = &Helper> {
-        self.helpers.iter().filter(|helper| helper.nacked)
+        self.helpers.iter().filter(|helper| helper.has_nacked)
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ProbePhase {
     /// The probe round is waiting for the ack to its direct ping until the given time.
-    Direct(Instant),
-    /// The probe round is waiting for a direct or indirect ack until its deadline. The field is the time, if
-    /// any, at which to resend the indirect ping request. Only peers that have not responded receive the
-    /// request again.
-    Indirect(Option<Instant>),
+    Direct { until: Instant },
+    /// The probe round is waiting for a direct or indirect ack until its deadline. At `retry_at`, if set, the
+    /// helpers that have not responded are asked again.
+    Indirect { retry_at: Option<Instant> },
     /// The probe round has no helpers, and has repeated its ping `repeats` times. See `alone.rs`.
     Alone { due: Instant, repeats: u8 },
 }
@@ -96,9 +107,9 @@ pub(super) enum ProbePhase {
 pub(super) struct Helper {
     pub(super) member: Arc<Member>,
     pub(super) seq: u32,
-    pub(super) nacked: bool,
+    pub(super) has_nacked: bool,
     /// Whether the helper has reported that the target's host is unreachable.
-    pub(super) found_silence: bool,
+    pub(super) found_host_unreachable: bool,
 }
 
 impl Helper {
@@ -127,7 +138,7 @@ impl Detector {
         let Some(target) = self.next_target(kind, view, rng) else { return };
         let deadline = now + self.round_duration();
         if kind == ProbeKind::Random && self.health.score() > 0 {
-            self.degraded += 1;
+            self.degraded_rounds += 1;
         }
 
         let seq = self.register_ping(ExpectedAnswer::Direct(kind), rng);
@@ -141,16 +152,16 @@ impl Detector {
             target,
             seq,
             sent: now,
-            phase: ProbePhase::Direct(now + self.ack_timeout()),
+            phase: ProbePhase::Direct { until: now + self.ack_timeout() },
             deadline,
             helpers: SmallVec::new(),
-            direct: true,
-            refused: false,
-            is_vacant: false,
-            dialling: dials_immediately,
+            was_ping_sent: true,
+            is_port_closed: false,
+            needs_nacks_as_proof: false,
+            is_dial_pending: dials_immediately,
             has_redialled: false,
             repeat_seq: None,
-            is_silent_alone: false,
+            has_waited_alone: false,
         });
     }
 
@@ -231,15 +242,17 @@ impl Detector {
         // Take the round out of the detector, so that a step can modify both.
         let Some(mut round) = self.rounds[kind as usize].take() else { return };
         match round.phase {
-            ProbePhase::Direct(_) => self.on_ack_timeout(&mut round, kind, view, now, rng, actions),
-            ProbePhase::Indirect(_) => round.repeat_indirect_pings(&view.local().id, actions),
+            ProbePhase::Direct { .. } => self.on_ack_timeout(&mut round, kind, view, now, rng, actions),
+            ProbePhase::Indirect { .. } => round.repeat_indirect_pings(&view.local().id, actions),
             ProbePhase::Alone { .. } => self.probe_alone(&mut round, kind, view, now, rng, actions),
         }
         self.rounds[kind as usize] = Some(round);
     }
 
-    /// Dials the target and involves helpers, after the direct ping has timed out. A neighbour probe first
-    /// waits for another ack timeout in two cases, to avoid adding load to a slow cluster.
+    /// Dials the target and involves helpers, after the direct ping has timed out.
+    ///
+    /// To avoid adding load to a slow cluster, a neighbour probe may prolong its direct phase instead. This
+    /// method then runs again for the same round, and skips the dial if that has already started.
     fn on_ack_timeout(
         &mut self,
         round: &mut ProbeRound,
@@ -251,21 +264,21 @@ impl Detector {
     ) {
         // If the random probe is outstanding too, the whole cluster may be slow.
         let is_random_probe_pending = self.rounds[ProbeKind::Random as usize].is_some();
-        if kind == ProbeKind::Neighbour && !round.refused && is_random_probe_pending {
-            round.phase = ProbePhase::Direct(now + self.ack_timeout());
+        if kind == ProbeKind::Neighbour && !round.is_port_closed && is_random_probe_pending {
+            round.phase = ProbePhase::Direct { until: now + self.ack_timeout() };
             return;
         }
 
         // A `Closed` round has already dialled at its start.
         let can_dial =
             kind != ProbeKind::Closed && self.is_pinged_over_streams(&round.target) && now < round.deadline;
-        if can_dial && !round.dialling && !round.refused {
+        if can_dial && !round.is_dial_pending && !round.is_port_closed {
             actions.push(Action::stream_ping(round.seq, &round.target, round.deadline));
-            round.dialling = true;
+            round.is_dial_pending = true;
 
             // A neighbour probe needs helpers only if the connection is not established.
             if kind == ProbeKind::Neighbour {
-                round.phase = ProbePhase::Direct(now + self.ack_timeout());
+                round.phase = ProbePhase::Direct { until: now + self.ack_timeout() };
                 return;
             }
         }
@@ -291,7 +304,7 @@ impl Detector {
         let nack_delay = self.config.nack_delay();
         let retry_at = now + nack_delay + self.ack_timeout();
         let can_retry = self.config.measured_timeouts && retry_at + nack_delay < round.deadline;
-        round.phase = ProbePhase::Indirect(can_retry.then_some(retry_at));
+        round.phase = ProbePhase::Indirect { retry_at: can_retry.then_some(retry_at) };
 
         let local_id = &view.local().id;
         let can_help = |member: &Member| {
@@ -301,7 +314,8 @@ impl Detector {
 
         for (index, peer) in peers.iter().enumerate() {
             let seq = self.register_ping(ExpectedAnswer::Helper(kind, index), rng);
-            let helper = Helper { member: peer.clone(), seq, nacked: false, found_silence: false };
+            let helper =
+                Helper { member: peer.clone(), seq, has_nacked: false, found_host_unreachable: false };
             actions.push(helper.request(&round.target, local_id));
             round.helpers.push(helper);
         }
@@ -312,22 +326,22 @@ impl Detector {
     pub(super) fn end_failed_round(&mut self, kind: ProbeKind, actions: &mut Actions) {
         let Some(round) = self.end_round(kind) else { return };
         let id = round.target.id.clone();
-        self.members.note_lost(&id);
+        self.member_stats.note_lost(&id);
 
-        if round.is_vacant {
+        if round.needs_nacks_as_proof {
             let witnesses = round.nacking_helpers().map(|helper| helper.member.id.shared_name().clone());
             self.closes.set_witnesses(&id, witnesses.collect());
         }
 
-        if let Some(evidence) = self.evaluate_failure(&round, kind) {
+        if let Some(evidence) = self.record_failure(&round, kind) {
             actions.push(Action::Accuse { id, incarnation: round.target.incarnation, evidence });
         }
     }
 
     /// Returns the evidence against the target of a failed round, or `None` if the target should not be
     /// suspected. If this node or the network may be at fault, also updates local health and the loss history.
-    fn evaluate_failure(&mut self, round: &ProbeRound, kind: ProbeKind) -> Option<Evidence> {
-        if round.refused {
+    fn record_failure(&mut self, round: &ProbeRound, kind: ProbeKind) -> Option<Evidence> {
+        if round.is_port_closed {
             // Leave local health unchanged: the target is at fault, and the helpers had less time than usual.
             return Some(Evidence::Refused);
         }
@@ -335,7 +349,7 @@ impl Detector {
             return Some(evidence);
         }
 
-        // If every helper has sent a nack, the network works and the target has failed.
+        // Every helper should have sent a nack, so a missing nack indicates packet loss.
         let helpers = round.helpers.len();
         let nacks = round.nacking_helpers().count();
         if nacks < helpers {
@@ -351,7 +365,7 @@ impl Detector {
         let penalty = self.health_penalty(round);
         self.health.apply(penalty);
         Some(Evidence::NoAnswer {
-            direct: round.direct,
+            direct: round.was_ping_sent,
             helpers: helpers as u8,
             nacks: nacks as u8,
             healthy: was_healthy,
@@ -366,7 +380,7 @@ impl Detector {
         for helper in &round.helpers {
             if self.config.wire.sends_nacks(helper.member.versions) {
                 expected_nacks += 1;
-                if !helper.nacked {
+                if !helper.has_nacked {
                     missing_nacks += 1;
                 }
             }
@@ -375,7 +389,8 @@ impl Detector {
         if expected_nacks == 0 { 1 } else { missing_nacks }
     }
 
-    /// Ends a round whose target has responded, and returns the round.
+    /// Ends a round whose target has responded, and returns the round. The response improves local health,
+    /// counts as contact with a peer, and shows that an earlier closed connection was harmless.
     pub(super) fn end_successful_round(&mut self, kind: ProbeKind) -> Option<ProbeRound> {
         self.update_health(kind, -1);
         let round = self.end_round(kind)?;
@@ -388,7 +403,12 @@ impl Detector {
     pub(super) fn end_round(&mut self, kind: ProbeKind) -> Option<ProbeRound> {
         let round = self.rounds[kind as usize].take()?;
         let target = &round.target;
-        self.late.add(LatePing { seq: round.seq, to: target.addr, run: target.id.run(), sent: round.sent });
+        self.late_pings.add(LatePing {
+            seq: round.seq,
+            to: target.addr,
+            run: target.id.run(),
+            sent: round.sent,
+        });
 
         self.expected.remove(&round.seq);
         for helper in &round.helpers {

@@ -81,7 +81,7 @@ impl Detector {
 
     /// Returns how long a helper waits for an ack before it also connects to the target. This is the first
     /// quarter of the time until the helper's nack.
-    pub(super) fn ack_wait(&self) -> Duration {
+    pub(super) fn dial_delay(&self) -> Duration {
         self.config.nack_delay() / 4
     }
 
@@ -94,7 +94,7 @@ impl Detector {
     /// Records that the member `id` has refuted a suspicion. The member may be slow, so reports of an
     /// unreachable host do not end its probes early until it has acknowledged a ping promptly.
     pub fn refuted(&mut self, id: &NodeId) {
-        self.members.mark_slow(id);
+        self.member_stats.mark_slow(id);
     }
 
     /// Records that the connection attempt for a stream ping has reached the member's host. Do not call this
@@ -109,11 +109,11 @@ impl Detector {
 
     fn on_round_connected(&mut self, kind: ProbeKind) {
         let Some(round) = &mut self.rounds[kind as usize] else { return };
-        round.dialling = false;
+        round.is_dial_pending = false;
 
         // The neighbour's host is reachable, so wait for the ack until the deadline, without helpers.
-        if kind == ProbeKind::Neighbour && matches!(round.phase, ProbePhase::Direct(_)) {
-            round.phase = ProbePhase::Direct(round.deadline);
+        if kind == ProbeKind::Neighbour && matches!(round.phase, ProbePhase::Direct { .. }) {
+            round.phase = ProbePhase::Direct { until: round.deadline };
         }
     }
 
@@ -123,6 +123,7 @@ impl Detector {
     /// - This node is currently probing that member.
     /// - This node asked the reporting peer to ping that member.
     pub fn expects_report(&self, report: &Suspect, from: SocketAddr) -> bool {
+        // A helper's report has no helpers of its own, unlike the suspect message that a prober broadcasts.
         report.evidence == Evidence::Silent { helpers: 0 }
             && self.rounds.iter().flatten().any(|round| round.reporter_index(report, from).is_some())
     }
@@ -142,10 +143,10 @@ impl Detector {
         let can_report_unreachable = self.can_report_unreachable();
         for round in self.rounds.iter_mut().flatten() {
             let Some(helper_index) = round.reporter_index(report, from) else { continue };
-            round.helpers[helper_index].found_silence = true;
+            round.helpers[helper_index].found_host_unreachable = true;
 
-            if can_report_unreachable && round.is_host_unreachable() && !self.members.may_be_slow(&report.id)
-            {
+            let is_unreachable = can_report_unreachable && round.is_host_unreachable();
+            if is_unreachable && !self.member_stats.may_be_slow(&report.id) {
                 round.deadline = now;
             }
             return Ok(());
@@ -176,9 +177,9 @@ impl ProbeRound {
     /// Returns `true` if neither this node nor any of its helpers has reached the target's host.
     fn is_host_unreachable(&self) -> bool {
         // The direct ping was sent, and the connection attempt has not reached the host.
-        let has_own_evidence = self.direct && self.dialling;
+        let has_own_evidence = self.was_ping_sent && self.is_dial_pending;
         let is_confirmed = !self.helpers.is_empty()
-            && self.helpers.iter().all(|helper| helper.nacked && helper.found_silence);
-        has_own_evidence && (is_confirmed || self.is_silent_alone)
+            && self.helpers.iter().all(|helper| helper.has_nacked && helper.found_host_unreachable);
+        has_own_evidence && (is_confirmed || self.has_waited_alone)
     }
 }

@@ -30,7 +30,8 @@ pub(super) struct Close {
     pub(super) route: Route,
     /// Whether the close has been considered for a probe round.
     is_probed: bool,
-    /// The peers whose indirect pings got no response either, if they cannot confirm a refusal.
+    /// The peers whose indirect pings got no response either. Set only if peers cannot see that the port is
+    /// closed, for example behind a proxy, so that their nacks must serve as confirmations.
     witnesses: Vec<Name>,
 }
 
@@ -46,7 +47,7 @@ impl Closes {
         Some(close.at)
     }
 
-    /// Returns the next member to probe because of a close.
+    /// Returns the next member to probe because of a close, and marks that close as probed.
     pub(super) fn next_target(&mut self, view: &View) -> Option<Arc<Member>> {
         let Self(closes) = self;
         for close in closes.iter_mut().filter(|close| !close.is_probed) {
@@ -105,7 +106,7 @@ impl Detector {
         closes.retain(|close| now <= close.at + lifetime);
 
         // Merge with an earlier close. A member that crashes closes all of its connections, but not all with a
-        // FIN.
+        // FIN. The merged route is the less reliable one: proxied, or without UDP, if either route was.
         if let Some(index) = closes.iter().position(|close| close.id == member.id) {
             let earlier = closes.remove(index);
             is_fin |= earlier.is_fin;
