@@ -143,6 +143,8 @@ impl<T> Gossip<T> {
         let name = self.update_name(member);
         let len = update.encoded_len(self.wire);
 
+        // The update's ticket is the time at which it was queued. To fit into a `u32`, that time is counted
+        // in ticks from the moment at which the queue last became non-empty.
         if self.queues.updates.is_empty() {
             self.queues.since = now;
         }
@@ -187,6 +189,7 @@ impl<T> Gossip<T> {
         mut on_outcome: impl FnMut(Option<T>, BroadcastOutcome),
     ) -> Result<(), TooLarge> {
         // A broadcast that `push` refuses as too large must not replace any other broadcast.
+        // `push` itself replaces the broadcast called `name`.
         if bytes.len() <= self.queues.users.max_len() {
             self.invalidate(None, replaces, &mut on_outcome);
         }

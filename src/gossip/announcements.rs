@@ -35,8 +35,8 @@ pub(super) struct Announcements {
     /// The broadcast IDs to announce, each with its remaining number of transmissions. Newly added IDs come
     /// first, followed by the IDs that have waited longest.
     waiting: VecDeque<(BroadcastId, u8)>,
-    /// Whether the latest packet was allowed to reserve space for announcements. The value alternates.
-    had_room: bool,
+    /// Whether the current packet may reserve space for announcements. The value alternates.
+    is_reserving: bool,
 }
 
 impl Announcements {
@@ -67,8 +67,8 @@ impl Announcements {
     /// Reserves space for announcements before a packet is filled. Space is reserved only in every second
     /// packet, because some membership updates need a whole packet.
     pub(super) fn keep_room(&mut self, packer: &mut Packer<'_>) {
-        self.had_room = !self.had_room;
-        if !self.had_room {
+        self.is_reserving = !self.is_reserving;
+        if !self.is_reserving {
             return;
         }
 

@@ -24,11 +24,11 @@ pub(super) struct Outgoing {
     /// the broadcast ID. The peer should forward the broadcast to that segment.
     pub(super) relays: Vec<(u32, Segment, BroadcastId)>,
     /// Total size in bytes of the broadcasts that the peer has requested since the outbox was last drained.
-    pub(super) answered: usize,
+    pub(super) answered_bytes: usize,
     /// Broadcasts to announce to the peer.
-    pub(super) has: Vec<BroadcastId>,
+    pub(super) announcements: Vec<BroadcastId>,
     /// Broadcasts to request from the peer.
-    pub(super) lacks: Vec<BroadcastId>,
+    pub(super) requests: Vec<BroadcastId>,
 }
 
 /// The pending messages for all peers.
@@ -65,6 +65,7 @@ impl Outbox {
             let messages = outgoing.encode(local_id, max_message_size, &find_broadcast);
             let mut unsent = messages.iter().filter(|message| message.len() <= max_message_size).peekable();
             while unsent.peek().is_some() {
+                // Fill one packet. The first message that does not fit starts the next packet.
                 let mut packer = Packer::body(&mut buffer);
                 while let Some(message) = unsent.peek() {
                     if !packer.push_encoded(message) {
@@ -104,8 +105,12 @@ impl Outgoing {
         }
 
         // On the wire, an announcement is called IHAVE, and a request is called GRAFT.
-        append_id_messages(&mut messages, &self.has, |ids| native::encode_i_have(local_id, ids, max_size));
-        append_id_messages(&mut messages, &self.lacks, |ids| native::encode_graft(local_id, ids, max_size));
+        append_id_messages(&mut messages, &self.announcements, |ids| {
+            native::encode_i_have(local_id, ids, max_size)
+        });
+        append_id_messages(&mut messages, &self.requests, |ids| {
+            native::encode_graft(local_id, ids, max_size)
+        });
         messages
     }
 }
@@ -152,8 +157,8 @@ mod tests {
         outgoing.acks = vec![7, 8];
         let ids: Vec<_> = (0..11).map(|number| BroadcastId::of(&broadcast(number))).collect();
         outgoing.relays = ids.iter().map(|id| (9, Segment::only(3), id.clone())).collect();
-        outgoing.has = (0..1000).map(|number| BroadcastId::of(&broadcast(number))).collect();
-        outgoing.lacks = ids[..2].to_vec();
+        outgoing.announcements = (0..1000).map(|number| BroadcastId::of(&broadcast(number))).collect();
+        outgoing.requests = ids[..2].to_vec();
         let (mut packets, mut relays, mut has) = (0, Vec::new(), Vec::new());
         let mut others = Vec::new();
         let payload = |id: &BroadcastId| kept.get(id.number as usize);

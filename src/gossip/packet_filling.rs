@@ -29,10 +29,9 @@ pub(super) struct GossipQueues<T> {
     pub(super) since: Instant,
     /// Application broadcasts, both this node's own and forwarded ones.
     pub(super) users: BroadcastQueue<Option<T>>,
-    /// Starvation counters for membership updates, this node's broadcasts and forwarded broadcasts, in that
-    /// order. Each counter records how many consecutive packets had no space for the first entry of its
-    /// queue.
-    shares: [FairShare; 3],
+    updates_share: FairShare,
+    own_share: FairShare,
+    forwarded_share: FairShare,
 }
 
 /// Prevents starvation of one kind of broadcast.
@@ -43,8 +42,8 @@ pub(super) struct GossipQueues<T> {
 #[derive(Debug)]
 struct FairShare {
     source: BroadcastOrigin,
-    /// The entry that was at the head of the queue before the current packet was filled. The value is the
-    /// result of [`BroadcastQueue::first`], so it changes when that entry is sent.
+    /// The transmission count, length and number of the entry that was at the head of the queue before the
+    /// current packet was filled. If they are the same afterwards, the packet has skipped that entry.
     first: Option<(u32, usize, u64)>,
     /// Number of consecutive packets that had no space for the entry at the head of the queue.
     skipped: usize,
@@ -53,14 +52,14 @@ struct FairShare {
 impl<T> GossipQueues<T> {
     /// Creates empty queues for entries of at most `max_len` bytes.
     pub(super) fn new(config: &Config, max_len: usize, now: Instant) -> Self {
-        let updates_share = FairShare::new(BroadcastOrigin::Own);
-        let own_share = FairShare::new(BroadcastOrigin::Own);
-        let forwarded_share = FairShare::new(BroadcastOrigin::Forwarded);
         Self {
             updates: BroadcastQueue::new(config.max_broadcasts, config.max_broadcast_bytes, max_len),
             since: now,
             users: BroadcastQueue::new(config.max_user_broadcasts, config.max_user_broadcast_bytes, max_len),
-            shares: [updates_share, own_share, forwarded_share],
+            // All membership updates are queued as `Own`, whichever node they came from.
+            updates_share: FairShare::new(BroadcastOrigin::Own),
+            own_share: FairShare::new(BroadcastOrigin::Own),
+            forwarded_share: FairShare::new(BroadcastOrigin::Forwarded),
         }
     }
 
@@ -72,8 +71,7 @@ impl<T> GossipQueues<T> {
         max_transmissions: u32,
         on_outcome: &mut dyn FnMut(Ticket<T>, BroadcastOutcome),
     ) {
-        let Self { updates, since, users: broadcasts, shares } = self;
-        let [updates_share, own_share, forwarded_share] = shares;
+        let Self { updates, since, users: broadcasts, updates_share, own_share, forwarded_share } = self;
         let room = packer.room();
         let updates_reserve = updates_share.begin_packet(updates, room);
         let own_reserve = own_share.begin_packet(broadcasts, room);
@@ -92,6 +90,8 @@ impl<T> GossipQueues<T> {
             let forwarded_room =
                 allowance(broadcasts_room, own_demand, forwarded_reserve).min(max_forwarded_room);
 
+            // Both limits count from the same start, so this node's broadcasts also get the part that the
+            // forwarded broadcasts leave unused.
             let limits =
                 [(BroadcastOrigin::Forwarded, forwarded_room), (BroadcastOrigin::Own, broadcasts_room)];
             for (origin, limit) in limits {
@@ -129,6 +129,7 @@ impl FairShare {
         self.first = queue.first(self.source);
         let Some((_, len, _)) = self.first else { return 0 };
 
+        // A starved entry gets one packet in `SHARE_DIVISOR`. The `+ 1` counts the current packet.
         let is_starved = self.skipped + 1 >= SHARE_DIVISOR;
         let needed = len + PART_OVERHEAD;
         if is_starved && needed <= room { needed } else { 0 }

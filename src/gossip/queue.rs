@@ -79,7 +79,8 @@ impl SendOrder {
     }
 }
 
-/// A length greater than that of any packet.
+/// A length greater than that of any entry. Longer entries sort first, so a key with this length precedes all
+/// entries with the same origin and transmission count.
 const LEN_SENTINEL: u16 = u16::MAX;
 
 /// The origin of a broadcast.
@@ -285,6 +286,7 @@ impl<T, K: Ord + Clone, B: BroadcastBody> BroadcastQueue<T, K, B> {
         keep_free: usize,
     ) -> Vec<(SendOrder, Entry<T, K, B>)> {
         let mut written = Vec::new();
+        // The cursor advances only to skip entries. A written entry leaves the queue, which exposes the next.
         let mut cursor = SendOrder::lowest(origin, 0, LEN_SENTINEL);
         while let Some((&order, _)) = self.entries.iter_from(&cursor).next() {
             let room = packer.room().saturating_sub(keep_free).saturating_sub(PART_OVERHEAD);

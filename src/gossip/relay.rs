@@ -81,8 +81,8 @@ pub struct Surroundings<'a, R: ?Sized> {
 /// Tracks the broadcasts that this node is relaying. Also tracks broadcasts that peers have announced but
 /// that have not arrived.
 ///
-/// `T` is an application-level value that identifies one of this node's own broadcasts when its outcome is
-/// reported.
+/// `T` is the *ticket*: an application-level value that identifies one of this node's own broadcasts when its
+/// outcome is reported.
 #[derive(Debug)]
 pub struct Relays<T> {
     /// How long to wait for the ack to a relay message. The wait is longer if the receiver's round-trip time
@@ -96,10 +96,10 @@ pub struct Relays<T> {
     /// Maps the sequence number of each unacknowledged relay to its broadcast.
     expected: SortedMap<u32, BroadcastId>,
     /// For each broadcast, the time at which its unacknowledged relays are retried.
-    repeats: TimerQueue<BroadcastId>,
+    retry_timers: TimerQueue<BroadcastId>,
     /// The broadcasts that the next call to [`Self::send`] will relay, grouped by ring segment. Broadcasts
     /// for the same segment go to the same members and share packets.
-    fresh: SortedMap<Segment, Vec<BroadcastId>>,
+    queued: SortedMap<Segment, Vec<BroadcastId>>,
     /// Broadcasts that reached this node by a route other than the relay tree, each with a deadline. If no
     /// relay message for such a broadcast arrives by the deadline, this node relays the broadcast itself.
     adopted: TimerQueue<BroadcastId>,
@@ -119,7 +119,7 @@ struct OpenRelay<T> {
     /// The parts whose relay messages have not been acknowledged yet.
     parts: Vec<Part>,
     /// Number of retries so far.
-    repeated: u32,
+    retries: u32,
 }
 
 /// A subrange of the ring, together with the member that was asked to relay a broadcast to everyone in that
@@ -157,8 +157,8 @@ impl<T> Relays<T> {
             open: SortedMap::new(),
             own_broadcasts: 0,
             expected: SortedMap::new(),
-            repeats: TimerQueue::default(),
-            fresh: SortedMap::new(),
+            retry_timers: TimerQueue::default(),
+            queued: SortedMap::new(),
             adopted: TimerQueue::default(),
             unannounced: Vec::new(),
             announce_at: None,
@@ -237,9 +237,9 @@ impl<T> Relays<T> {
     fn open_relay(&mut self, segment: Segment, id: BroadcastId, ticket: Option<T>) {
         // The entry already exists if this node began relaying on its own initiative and a relay message
         // arrived afterwards.
-        let relay = OpenRelay { ticket, parts: Vec::new(), repeated: 0 };
+        let relay = OpenRelay { ticket, parts: Vec::new(), retries: 0 };
         self.open.entry(id.clone()).or_insert(relay);
-        self.fresh.entry(segment).or_default().push(id);
+        self.queued.entry(segment).or_default().push(id);
     }
 
     /// Schedules an announcement that this node has the broadcast `id`. The announcement is delayed briefly,
@@ -297,7 +297,7 @@ impl<T> Relays<T> {
         for part in &relay.parts {
             self.expected.remove(&part.seq);
         }
-        self.repeats.cancel(id);
+        self.retry_timers.cancel(id);
         relay.ticket
     }
 
@@ -325,12 +325,13 @@ impl<T> Relays<T> {
         max_body_size: usize,
         context: &Surroundings<'_, R>,
     ) {
+        // The response is a relay message whose segment contains no other member, so it spreads no further.
         let only_requester = Segment::only(place(&requester.id));
         let outgoing = self.outbox.for_member(requester);
         for id in ids {
             let Some(broadcast) = context.recent.get(&id) else { continue };
-            outgoing.answered += max_relay_size(broadcast);
-            if outgoing.answered >= max_body_size {
+            outgoing.answered_bytes += max_relay_size(broadcast);
+            if outgoing.answered_bytes >= max_body_size {
                 return;
             }
             outgoing.relays.push((NO_ACK_SEQ, only_requester, id));
@@ -340,8 +341,12 @@ impl<T> Relays<T> {
     /// Returns the earliest time at which this node must retry a relay, request a missing broadcast or send
     /// an announcement.
     pub fn next_due(&self) -> Option<Instant> {
-        let timers =
-            [self.repeats.next_due(), self.missing.next_due(), self.adopted.next_due(), self.announce_at];
+        let timers = [
+            self.retry_timers.next_due(),
+            self.missing.next_due(),
+            self.adopted.next_due(),
+            self.announce_at,
+        ];
         timers.into_iter().flatten().min()
     }
 
@@ -362,7 +367,7 @@ impl<T> Relays<T> {
         mut send_packet: impl FnMut(SocketAddr, u64, &[u8]),
     ) {
         let is_timer_due = self.next_due().is_some_and(|deadline| deadline <= context.now);
-        if !is_timer_due && self.fresh.is_empty() && self.outbox.is_empty() {
+        if !is_timer_due && self.queued.is_empty() && self.outbox.is_empty() {
             // Build the ring only when needed, because the view changes on every iteration while a cluster
             // forms.
             return;
@@ -391,16 +396,17 @@ impl<T> Relays<T> {
         context: &Surroundings<'_, R>,
         on_outcome: &mut impl FnMut(T, BroadcastOutcome),
     ) {
-        while let Some(id) = self.repeats.pop_due(context.now) {
+        while let Some(id) = self.retry_timers.pop_due(context.now) {
             let Some(relay) = self.open.get_mut(&id) else { continue };
-            relay.repeated += 1;
-            let retry = relay.repeated;
+            relay.retries += 1;
+            let retry = relay.retries;
 
             let is_retained = context.recent.get(&id).is_some();
             if !is_retained {
                 self.close_and_report(&id, BroadcastOutcome::Pruned, on_outcome);
                 continue;
             }
+            // The broadcast counts as sent even without all acks, because announcements repair the rest.
             if retry > MAX_RETRIES {
                 self.close_and_report(&id, BroadcastOutcome::Sent, on_outcome);
                 continue;
@@ -414,7 +420,7 @@ impl<T> Relays<T> {
 
             let backoff = Backoff::new(self.ack_timeout, Duration::MAX);
             let delay = backoff.delay_after(retry / RETRIES_PER_DOUBLING);
-            self.repeats.set(id, context.now + delay);
+            self.retry_timers.set(id, context.now + delay);
         }
     }
 
@@ -423,6 +429,7 @@ impl<T> Relays<T> {
     fn relay_adopted<R: ?Sized>(&mut self, context: &Surroundings<'_, R>) {
         while let Some(id) = self.adopted.pop_due(context.now) {
             let is_retained = context.recent.get(&id).is_some();
+            // A relay message would have made this node responsible for a segment.
             if !is_retained || context.recent.has_segment(&id) {
                 continue;
             }
@@ -440,14 +447,14 @@ impl<T> Relays<T> {
         context: &mut Surroundings<'_, R>,
         on_outcome: &mut impl FnMut(T, BroadcastOutcome),
     ) {
-        for (segment, ids) in std::mem::take(&mut self.fresh) {
+        for (segment, ids) in std::mem::take(&mut self.queued) {
             let ack_timeout = self.relay_to_segment(segment, &ids, context);
             for id in ids {
                 let has_no_receivers = self.open.get(&id).is_some_and(|relay| relay.parts.is_empty());
                 if has_no_receivers {
                     self.close_and_report(&id, BroadcastOutcome::Sent, on_outcome);
                 } else {
-                    self.repeats.set(id, context.now + ack_timeout);
+                    self.retry_timers.set(id, context.now + ack_timeout);
                 }
             }
         }
@@ -469,7 +476,7 @@ impl<T> Relays<T> {
 
             for id in ids {
                 let Some(relay) = self.open.get_mut(id) else { continue };
-                let seq = context.rng.random_range(1..=u32::MAX);
+                let seq = context.rng.random_range(NO_ACK_SEQ + 1..=u32::MAX);
                 relay.parts.push(Part { seq, segment: part, to: receiver.id.clone() });
                 self.expected.insert(seq, id.clone());
                 self.outbox.for_member(receiver).relays.push((seq, part, id.clone()));
@@ -497,7 +504,7 @@ impl<T> Relays<T> {
             supports_relays,
         );
         for member in targets {
-            self.outbox.for_member(&member).has.extend(ids.iter().cloned());
+            self.outbox.for_member(&member).announcements.extend(ids.iter().cloned());
         }
     }
 
@@ -511,7 +518,7 @@ impl<T> Relays<T> {
             if let Some(member) = context.view.get(announcer.name())
                 && member.id == *announcer
             {
-                self.outbox.for_member(member).lacks.push(id);
+                self.outbox.for_member(member).requests.push(id);
             }
         });
     }

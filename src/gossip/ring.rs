@@ -68,6 +68,7 @@ impl Segment {
 
     /// Returns `true` if the segment contains `place`.
     pub fn contains(self, place: u64) -> bool {
+        // Distances from `first` are comparable even if the segment wraps around.
         place.wrapping_sub(self.first) <= self.last.wrapping_sub(self.first)
     }
 
@@ -197,6 +198,7 @@ impl Ring {
     /// Chooses a member of `segment` to relay a broadcast in place of the member `unresponsive`. The next
     /// member in ring order is chosen, so repeated calls cycle through the whole segment.
     pub fn substitute(&self, segment: Segment, unresponsive: &NodeId) -> Option<&Arc<Member>> {
+        // Search the rest of the segment after that member, or else start again at the segment's beginning.
         let rest = Segment { first: place(unresponsive).wrapping_add(1), last: segment.last };
         let has_successor = segment.contains(rest.first) && self.count(rest) > 0;
         let candidates = if has_successor { rest } else { segment };

@@ -44,7 +44,7 @@ pub struct StreamFallback<T> {
     recent: VecDeque<RecentBroadcast<T>>,
     /// Serial number of the first entry in `recent`. Serial numbers count all broadcasts that were ever
     /// retained, including those that have since been discarded.
-    first: u64,
+    first_number: u64,
     /// The serial number of each retained broadcast.
     numbers: SortedMap<BroadcastId, u64>,
     /// Total size of the retained broadcasts, in bytes.
@@ -57,7 +57,7 @@ pub struct StreamFallback<T> {
 struct RecentBroadcast<T> {
     id: BroadcastId,
     /// Whether this node is already responsible for relaying the broadcast to a segment of the ring.
-    relayed: bool,
+    has_segment: bool,
     /// The time at which the broadcast is discarded.
     until: Instant,
     len: usize,
@@ -84,7 +84,7 @@ impl<T> StreamFallback<T> {
             max_entries: config.max_user_broadcasts,
             max_bytes: config.max_user_broadcast_bytes,
             recent: VecDeque::new(),
-            first: 0,
+            first_number: 0,
             numbers: SortedMap::new(),
             bytes: 0,
             members: SortedMap::new(),
@@ -104,7 +104,7 @@ impl<T> StreamFallback<T> {
         self.bytes += len;
         self.recent.push_back(RecentBroadcast {
             id,
-            relayed: false,
+            has_segment: false,
             until: now + self.span,
             len,
             name,
@@ -118,13 +118,13 @@ impl<T> StreamFallback<T> {
 
     /// Returns the serial number that the next retained broadcast will get.
     fn next_number(&self) -> u64 {
-        self.first + self.recent.len() as u64
+        self.first_number + self.recent.len() as u64
     }
 
     /// Returns the index of the broadcast `id` in `recent`.
     fn index_of(&self, id: &BroadcastId) -> Option<usize> {
         let number = self.numbers.get(id)?;
-        let index = number.checked_sub(self.first)?;
+        let index = number.checked_sub(self.first_number)?;
         Some(index as usize)
     }
 
@@ -137,7 +137,7 @@ impl<T> StreamFallback<T> {
     /// Returns `true` if this node is responsible for relaying the broadcast `id` to a segment of the ring.
     pub fn has_segment(&self, id: &BroadcastId) -> bool {
         let Some(index) = self.index_of(id) else { return false };
-        self.recent.get(index).is_some_and(|entry| entry.relayed)
+        self.recent.get(index).is_some_and(|entry| entry.has_segment)
     }
 
     /// Makes this node responsible for relaying the broadcast `id` to a segment of the ring. Returns `false`
@@ -148,8 +148,8 @@ impl<T> StreamFallback<T> {
     pub fn take_on(&mut self, id: &BroadcastId) -> bool {
         let Some(index) = self.index_of(id) else { return false };
         let Some(entry) = self.recent.get_mut(index) else { return false };
-        let is_first_segment = !entry.relayed;
-        entry.relayed = true;
+        let is_first_segment = !entry.has_segment;
+        entry.has_segment = true;
         is_first_segment
     }
 
@@ -163,6 +163,7 @@ impl<T> StreamFallback<T> {
         for entry in &mut self.recent {
             let Some(entry_name) = entry.name.as_deref() else { continue };
             let is_replaced = name == Some(entry_name) || replaces.iter().any(|listed| listed == entry_name);
+            // The entry stays in place, because serial numbers are converted to indices.
             if is_replaced && entry.broadcast.is_some() {
                 entry.broadcast = None;
                 replaced.push(entry.id.clone());
@@ -179,7 +180,8 @@ impl<T> StreamFallback<T> {
             self.remove_member_that_expires_first();
         }
 
-        // A member that is already listed keeps its progress, and only gets a later deadline.
+        // A new member starts at serial number 0, and so gets all retained broadcasts. A member that is
+        // already listed keeps its progress, and only gets a later deadline.
         let until = now + self.span;
         let fallback = self.members.entry(member).or_insert(FallbackMember { until, next: 0 });
         fallback.until = until;
@@ -198,7 +200,7 @@ impl<T> StreamFallback<T> {
 
         let next_number = self.next_number();
         for (member, fallback) in &mut self.members {
-            let first_unsent = fallback.next.saturating_sub(self.first) as usize;
+            let first_unsent = fallback.next.saturating_sub(self.first_number) as usize;
             for entry in self.recent.range(first_unsent..) {
                 if let Some(broadcast) = &entry.broadcast {
                     send(member, broadcast);
@@ -233,10 +235,10 @@ impl<T> StreamFallback<T> {
     fn discard_oldest(&mut self) {
         let Some(oldest) = self.recent.pop_front() else { return };
         // If the same ID was retained again, `numbers` refers to the later entry.
-        if self.numbers.get(&oldest.id) == Some(&self.first) {
+        if self.numbers.get(&oldest.id) == Some(&self.first_number) {
             self.numbers.remove(&oldest.id);
         }
-        self.first += 1;
+        self.first_number += 1;
         self.bytes -= oldest.len;
     }
 }

@@ -52,7 +52,8 @@ impl Places {
         }
     }
 
-    /// Frees this list of members if the cluster is small, because the list is then cheap to rebuild.
+    /// Frees this list of members if the cluster is small, because the list is then cheap to rebuild. The
+    /// list is empty until the next [`Self::update`].
     pub(crate) fn free_if_small(&mut self) {
         let is_small = self.members.is_none();
         if is_small {
