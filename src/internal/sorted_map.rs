@@ -121,6 +121,7 @@ impl<K, V> SortedMap<K, V> {
             if keep(key, value) {
                 position.index += 1;
             } else {
+                // This also moves `position` on to the next entry, even if chunks are merged.
                 self.remove_at(&mut position);
             }
         }
@@ -166,9 +167,11 @@ impl<K, V> SortedMap<K, V> {
         self.len -= 1;
 
         // Try to merge the chunk with the previous chunk, or else with the next chunk.
-        let offset_in_previous = if chunk > 0 { self.merge_if_sparse(chunk - 1) } else { None };
-        if let Some(offset) = offset_in_previous {
-            *position = Position { chunk: chunk - 1, index: offset + index };
+        // Only the first kind of merge moves this chunk's entries.
+        if chunk > 0
+            && let Some(previous_len) = self.merge_if_sparse(chunk - 1)
+        {
+            *position = Position { chunk: chunk - 1, index: previous_len + index };
         } else {
             self.merge_if_sparse(chunk);
         }
