@@ -3,6 +3,9 @@
 //! Messages are numbered separately in each *lane* (priority class). Each lane uses one of two kinds of
 //! connection, its *carrier*. The receiver records which numbers have arrived, and which of those messages it
 //! has refused. It reports both in acknowledgements, and again in the handshake of each new connection.
+//!
+//! A handshake starts with the sender's [`Hello`]. For each lane, it gives the range of *unsettled* messages:
+//! those that were sent, but whose outcome the sender has not learned.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -67,24 +70,27 @@ struct ReceiveLane {
     /// The sequence numbers of the latest rejected messages, with the reasons, in ascending order.
     refused: VecDeque<(u64, Receipt)>,
     /// The lowest sequence number for which the receiver still remembers whether it rejected the message.
-    forgotten: u64,
+    remembered_from: u64,
 }
 
 impl ReceiveLane {
     /// Continues the lane on a new connection, and reports which of the sender's `unsettled` messages have
     /// arrived. `has_full_history` is `false` if this receiver has no record of an earlier connection.
+    ///
+    /// If the receiver cannot tell the outcomes, it skips the whole range, so that no message is handled
+    /// twice. The result then has no `next`, and the sender reports those messages as in doubt.
     fn resume(&mut self, unsettled: &SentRange, has_full_history: bool) -> ReceivedRange {
         let is_range_empty = unsettled.first == unsettled.next;
-        let remembers_range = has_full_history && self.forgotten <= unsettled.first;
+        let remembers_range = has_full_history && self.remembered_from <= unsettled.first;
         let knows_outcomes = is_range_empty || remembers_range;
         if knows_outcomes {
             // Messages that the sender has abandoned will not arrive.
             self.next = self.next.max(unsettled.first);
         } else {
-            // Higher numbers were never sent.
+            // Continue after the range, with the first number that was never sent.
             self.next = unsettled.next;
             // Keep the range unknown, because the sender may miss this response and ask again.
-            self.forgotten = unsettled.next;
+            self.remembered_from = unsettled.next;
             self.refused.clear();
         }
         self.acked = self.next;
@@ -149,8 +155,8 @@ impl LinkReceiver {
         }
         self.connections[hello.carrier as usize] = Some(hello.connection);
 
-        // The sender may have completed a handshake on a connection that this receiver does not know. The
-        // receiver then has no record of the messages sent on that connection.
+        // `welcomed` is the last connection on which the sender completed a handshake. If this receiver does
+        // not know that connection, it has no record of the messages sent on it.
         let has_full_history = previous_connection.is_some_and(|previous| previous >= hello.welcomed);
         let mut received_ranges = Vec::with_capacity(hello.lanes.len());
         for (lane, unsettled) in hello.carrier.lanes().iter().zip(&hello.lanes) {
@@ -200,7 +206,7 @@ impl LinkReceiver {
         if receipt != Receipt::Taken {
             if record.refused.len() == MAX_REFUSED {
                 let evicted = record.refused.pop_front();
-                record.forgotten = evicted.map_or(0, |(number, _)| number + 1);
+                record.remembered_from = evicted.map_or(0, |(number, _)| number + 1);
             }
             record.refused.push_back((record.next, receipt));
         }

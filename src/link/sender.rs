@@ -4,6 +4,8 @@
 //! Messages are queued and numbered separately in each *lane* (priority class). Each lane uses one of two
 //! kinds of connection, its *carrier*. After a reconnect, the messages that the receiver is missing are sent
 //! again.
+//!
+//! An unsent message can be *paused*. It then waits beside its lane, without a number, until it is resumed.
 
 use std::collections::VecDeque;
 
@@ -146,7 +148,8 @@ impl<T> LinkSender<T> {
         let max_messages = with_headroom(self.max);
         let max_bytes = with_headroom(self.max_bytes);
 
-        // One oversized message must not keep out the messages that add no bytes.
+        // An empty buffer accepts an oversized message. That message must not keep out those that add no
+        // bytes.
         let size_fits = self.bytes + bytes <= max_bytes || self.count == 0 || bytes == 0;
         self.count < max_messages && size_fits
     }
@@ -171,6 +174,7 @@ impl<T> LinkSender<T> {
     /// # Errors
     /// Returns [`SendBufferFull`] and the message if the buffer is full.
     pub fn push_paused(&mut self, lane: Lane, message: T, bytes: usize) -> Result<(), (SendBufferFull, T)> {
+        // Unlike `has_room`, this allows no headroom, which is reserved for the messages that are not paused.
         let exceeds_max_bytes = self.bytes + bytes > self.max_bytes && self.count > 0;
         if self.count >= self.max || exceeds_max_bytes {
             return Err((SendBufferFull, message));
@@ -311,6 +315,7 @@ impl<T> LinkSender<T> {
         if received_ranges.len() != sent_ranges.len() {
             return Err(InvalidAck);
         }
+        // Validate all lanes first, so that an invalid response settles nothing.
         for (received, sent) in received_ranges.iter().zip(&sent_ranges) {
             if received.next.is_some_and(|next| next < sent.first || next > sent.next) {
                 return Err(InvalidAck);
@@ -322,6 +327,7 @@ impl<T> LinkSender<T> {
                 Some(next) => self.settle_received(*lane, next, &received.refused, &mut report),
                 None => self.settle_in_doubt(*lane, &mut report),
             }
+            // The new connection starts again with the first message that is still buffered.
             self.lanes[*lane as usize].sent_on_connection = 0;
         }
         Ok(())
@@ -351,6 +357,7 @@ impl<T> LinkSender<T> {
     ) {
         for lane in Lane::ALL {
             let queue = &mut self.lanes[lane as usize];
+            // Rebuild the lane's queues only if they contain a message to remove.
             let mut candidates = queue.waiting.iter().skip(queue.sent).chain(&queue.paused);
             if !candidates.any(|(message, _)| should_remove(lane, message)) {
                 continue;
