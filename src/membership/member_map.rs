@@ -42,7 +42,7 @@ const MAX_DRAWS_PER_SAMPLE: usize = 32;
 struct Entry {
     /// Hash of the member's name.
     hash: u32,
-    /// See [`MemberMap::fingerprinted`].
+    /// Hash of the member's name, instance number and incarnation, XORed with its state.
     fingerprint: u32,
     member: Option<Arc<Member>>,
 }
@@ -77,6 +77,7 @@ pub struct MemberMap {
     max_page_len: usize,
     /// The number of members in each state, indexed by [`MemberState`].
     counts: [usize; 4],
+    /// The XOR of all members' [`digest_part`]s, so that one XOR adds or removes a member.
     digest: u32,
 }
 
@@ -293,6 +294,7 @@ impl MemberMap {
             return picked;
         }
 
+        // In a large map, try random entries first.
         if self.len() > MIN_MEMBERS_PER_SAMPLE * count {
             for _ in 0..MAX_DRAWS_PER_SAMPLE * count {
                 let Some(member) = self.draw(rng) else { continue };

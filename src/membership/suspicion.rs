@@ -8,6 +8,8 @@
 //! suspect's host [unreachable](Evidence::Silent), the timeout drops to [`Config::frozen_host_limit`]. That
 //! limit is the longest time for which a host may be paused without being declared dead. The timeout can fall
 //! below the limit only if the host has refused a connection.
+//!
+//! In the names of this module, an unreachable host is *silent*, and a paused host is *frozen*.
 
 use std::time::{Duration, Instant};
 
@@ -130,9 +132,9 @@ pub struct Suspicion {
     witnesses: u32,
     /// Bit set of the accusers whose connection attempt was refused by the suspect's host. Bit 0 is the first
     /// accuser.
-    refused: u128,
+    refused_bits: u128,
     /// Bit set of the accusers that found the suspect's host unreachable.
-    silent: u128,
+    silent_bits: u128,
     /// The largest number of peers that confirmed a single unreachable-host report about the suspect.
     silent_helpers: u8,
     /// Time at which the suspect's host was first reported as unreachable. The host may have accepted
@@ -178,8 +180,8 @@ impl Suspicion {
             accuser,
             confirmed_by: SmallVec::new(),
             witnesses: 0,
-            refused: 0,
-            silent: 0,
+            refused_bits: 0,
+            silent_bits: 0,
             silent_helpers: 0,
             silent_since: now,
             frozen_limit: None,
@@ -213,6 +215,8 @@ impl Suspicion {
     pub(crate) fn exited(&mut self, quorum: u32, now: Instant) {
         let lowest_quorum = self.exit_quorum.map_or(quorum, |previous| previous.min(quorum));
         self.exit_quorum = Some(lowest_quorum);
+
+        // If the refusals are now enough, the suspicion ends now: its deadline is then `last_confirmed`.
         if self.is_refused() {
             self.last_confirmed = now;
         }
@@ -222,12 +226,13 @@ impl Suspicion {
     /// refused or the host was unreachable.
     fn note_connection_attempt(&mut self, accuser_index: usize, evidence: Evidence) {
         match evidence {
-            Evidence::Refused => self.refused |= accuser_bit(accuser_index),
+            Evidence::Refused => self.refused_bits |= accuser_bit(accuser_index),
             Evidence::Silent { helpers } => {
-                if self.silent == 0 {
+                if self.silent_bits == 0 {
+                    // The callers have just set `last_confirmed` to the time of this report.
                     self.silent_since = self.last_confirmed;
                 }
-                self.silent |= accuser_bit(accuser_index);
+                self.silent_bits |= accuser_bit(accuser_index);
                 self.silent_helpers = self.silent_helpers.max(helpers);
             }
             _ => {}
@@ -241,6 +246,9 @@ impl Suspicion {
     }
 
     /// Returns the effect that a confirmation by `from` would have, without applying it.
+    ///
+    /// A new accuser counts if it shortens the timeout, either as a needed confirmation or as a further
+    /// witness. Any accuser counts if it adds a connection result that the suspicion still needs.
     pub fn weigh(&self, from: &str, evidence: Evidence) -> Confirmation {
         // The result of a connection attempt is useful until enough accusers have reported the same result.
         let is_useful_refusal = evidence == Evidence::Refused && self.bounds.refusals && !self.is_refused();
@@ -248,8 +256,8 @@ impl Suspicion {
 
         let is_new = if let Some(index) = self.accuser_index(from) {
             // A known accuser counts again if a later connection attempt gave it new evidence.
-            let has_reported_refusal = self.refused & accuser_bit(index) != 0;
-            let has_reported_silence = self.silent & accuser_bit(index) != 0;
+            let has_reported_refusal = self.refused_bits & accuser_bit(index) != 0;
+            let has_reported_silence = self.silent_bits & accuser_bit(index) != 0;
             (is_useful_refusal && !has_reported_refusal) || (is_useful_silence && !has_reported_silence)
         } else {
             let accusers = self.confirmed_by.len() as u32 + 1;
@@ -323,13 +331,14 @@ impl Suspicion {
         let Some(frozen_limit) = self.frozen_limit else { return timeout };
 
         if self.is_silent() {
-            // The suspicion ends at most `frozen_limit` after the host was first found unreachable.
+            // The suspicion lasts at least `frozen_limit`, and ends at most that long after the host was
+            // first found unreachable.
             let time_until_silence = self.silent_since - self.start;
             return timeout.clamp(frozen_limit, frozen_limit + time_until_silence);
         }
 
         // The limit applies only without refusals, because a paused host cannot refuse a connection.
-        let may_be_paused = self.refused == 0;
+        let may_be_paused = self.refused_bits == 0;
         if may_be_paused { timeout.max(frozen_limit) } else { timeout }
     }
 
@@ -338,10 +347,10 @@ impl Suspicion {
     /// More than `needed` members must agree, counting both the accusers and the peers that checked on their
     /// behalf. A single member is enough only in a cluster of two, because its own network may be at fault.
     pub fn is_silent(&self) -> bool {
-        if self.frozen_limit.is_none() || self.silent == 0 {
+        if self.frozen_limit.is_none() || self.silent_bits == 0 {
             return false;
         }
-        let agreeing_members = self.silent.count_ones() + u32::from(self.silent_helpers);
+        let agreeing_members = self.silent_bits.count_ones() + u32::from(self.silent_helpers);
         self.is_alone || agreeing_members > self.bounds.needed.max(1)
     }
 
@@ -355,7 +364,7 @@ impl Suspicion {
     /// Returns `true` if the suspect can be declared dead immediately because enough accusers had their
     /// connections to its host refused.
     pub fn is_refused(&self) -> bool {
-        let refusals = self.refused.count_ones();
+        let refusals = self.refused_bits.count_ones();
         let is_confirmed = self.bounds.needed > 0 && refusals > self.bounds.needed;
         let has_exit_quorum = self.exit_quorum.is_some_and(|quorum| refusals >= quorum);
         self.bounds.refusals && (is_confirmed || has_exit_quorum)

@@ -19,7 +19,8 @@
 //! becomes `Alive` again with a higher incarnation or as a new instance.
 //!
 //! An incarnation is a counter that a member increments to refute a suspicion. An instance, or run, is one
-//! start of a node. A tombstone remembers the last incarnation of a member that was reaped (removed).
+//! start of a node. A tombstone remembers the last incarnation of a member that was reaped (removed). Flap
+//! damping puts a member that fails repeatedly on probation, during which it stays listed as dead.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -87,12 +88,13 @@ pub struct Members {
     restored: Arc<BTreeSet<Name>>,
     /// The time of the next scan for dead members whose address a live member has taken.
     replacement_scan: Option<Instant>,
+    /// The alive members that a peer's push/pull state lists as suspect or dead.
     unconfirmed_deaths: UnconfirmedDeaths,
     flaps: FlapDamping,
     /// Limits the events about name conflicts.
     conflict_reports: KeyedRateLimit<Name>,
-    /// Limits the events about push/pulls that were refused because of a name conflict. Separate from
-    /// `conflict_reports`, which also limits claims, so that a refusal cannot suppress a claim.
+    /// Limits the events about push/pulls that were refused because of a name conflict. It is separate
+    /// because an alive message that exceeds `conflict_reports` is dropped, which a refusal must not cause.
     refusal_reports: KeyedRateLimit<Name>,
     /// Limits the corrections that are sent to nodes with outdated state.
     answers: KeyedRateLimit<Name>,
@@ -249,6 +251,8 @@ impl Members {
         let Some(lateness) = self.suspicions.lateness(now) else { return };
 
         let interval = self.config.suspicion_base();
+        // A suspicion can be as short as `frozen_limit`, so a fraction of that limit already counts as a
+        // stall.
         let stall_threshold = match self.config.frozen_limit() {
             Some(frozen_limit) => interval.min(frozen_limit / 4),
             None => interval,
@@ -263,6 +267,7 @@ impl Members {
         while let Some(name) = self.suspicions.next_expired(now) {
             match self.declare_suspect_dead(&name, now, rng) {
                 Ok(decision) => return Some(decision),
+                // Without this, `next_expired` would return the same suspect forever.
                 Err(_) => self.suspicions.drop_deadline(&name),
             }
         }
@@ -279,7 +284,8 @@ impl Members {
         let record = self.members.get(name).ok_or(UpdateDropReason::Unknown)?;
         let running = self.suspicions.get(name).ok_or(UpdateDropReason::Unknown)?;
 
-        // The dead message cites a refusal only if enough accusers had their connections refused.
+        // Peers attribute a cited refusal to every accuser in the dead message. The message therefore cites
+        // one only if enough accusers had their connections refused.
         let mut accusation = running.accusation();
         if running.suspicion.is_refused() {
             accusation.evidence = Evidence::Refused;
@@ -311,6 +317,8 @@ impl Members {
 
     /// Returns the next decision that is due for a member on probation. Such a member has come back too often,
     /// and stays listed as dead for some time.
+    ///
+    /// Views list the flapping members, so each report or probation that ends here increments `version`.
     fn next_flap_damping_decision(&mut self, now: Instant) -> Option<Decision> {
         let has_expired_reports = self.flaps.expire_reports(now);
         if has_expired_reports {
@@ -318,6 +326,7 @@ impl Members {
         }
 
         while let Some(overdue) = self.flaps.next_overdue(now) {
+            // The member has not refuted a suspicion, and is either reminded or counts as dead again.
             let has_probation_ended = matches!(overdue, Overdue::Dead(_));
             if has_probation_ended {
                 self.version += 1;

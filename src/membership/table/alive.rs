@@ -5,6 +5,9 @@
 //!
 //! - The instance number (the "run") changes when a node restarts. HashiCorp's wire format has none.
 //! - The incarnation increases with each update from one instance.
+//!
+//! An instance that has died, was replaced or was removed has a *tombstone*, which remembers its last
+//! incarnation so that a stale message cannot revive it.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -57,6 +60,7 @@ impl Members {
         let is_same_instance = record.id.run() == alive.id.run();
         let is_same_address = record.addr == canonical(alive.addr);
 
+        // An address that the member may not move to is either its former address, or another node's.
         if !is_same_address && !self.may_move(record, &alive, now) {
             let predates_move = is_same_instance && has_instances && alive.incarnation < record.incarnation;
             if predates_move {
@@ -64,13 +68,14 @@ impl Members {
             }
             return self.claim_name(record, alive.into_owned(), now);
         }
+        // For the same instance, the record itself shows whether the message is outdated.
         if !is_same_instance && is_tombstoned {
             return self.answer_tombstoned(&alive, now);
         }
 
         let has_higher_incarnation = alive.incarnation > record.incarnation;
-        if has_higher_incarnation && alive.incarnation - record.incarnation > self.config.max_incarnation_step
-        {
+        let incarnation_step = alive.incarnation.saturating_sub(record.incarnation);
+        if incarnation_step > self.config.max_incarnation_step {
             return Err(UpdateDropReason::IncarnationStep);
         }
 
@@ -143,6 +148,7 @@ impl Members {
             return None;
         }
 
+        // These are the steps of `carry_out` that apply to a new member.
         let member = Arc::new(alive.into_owned().into_member(now));
         self.members.put(member.clone());
         self.schedule_replacement_scan(&member, now);
@@ -277,7 +283,8 @@ impl Members {
             // The suspicion concerns the previous instance. Send that instance's alive message instead, so
             // that the new instance overrides it with a higher incarnation.
             MemberState::Suspect if !is_same_instance => Message::Alive(Alive::of(record)),
-            // This message is the reply to the reminder, and shows that the suspect has not refuted.
+            // This node has only asked the suspect for its incarnation, and this message is the response.
+            // Replying with the suspicion would turn that question into an accusation.
             MemberState::Suspect if last_reminder == Some(Reminder::Question) => {
                 return Err(UpdateDropReason::Stale);
             }

@@ -3,6 +3,9 @@
 //! A rule computes a [`Decision`] without changing anything. Applying the decision cannot fail. It yields the
 //! [`MembershipAction`]s that the node must perform: first those that the decision asks for, and then the
 //! follow-ups, which arise while the table is updated.
+//!
+//! In a name conflict, the *holder* is the existing member, and the *claimant* is the node that wants to join
+//! under its name. Flap damping counts each member's deaths and refutations, to find unstable members.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -97,6 +100,7 @@ impl Members {
         self.apply_bookkeeping(&mut decision, now, &mut follow_ups);
         self.apply_member_change(&mut decision, now, &mut follow_ups);
 
+        // After a change, digests are not compared with peers until the change has had time to spread.
         if self.members.digest() != old_digest {
             self.settled = now + self.config.settling_time(self.members.present());
         }
@@ -130,6 +134,7 @@ impl Members {
             match action {
                 MembershipAction::Publish { rev, change } => effects.changes.push((rev, change)),
                 MembershipAction::Broadcast { about, message } => {
+                    // `Effects` holds one broadcast. Keep the decision's own, which precedes any follow-ups.
                     effects.broadcast.get_or_insert((about, message));
                 }
                 MembershipAction::Send { to, run, message } => effects.tell = Some((to, run, message)),
@@ -156,6 +161,7 @@ impl Members {
         if decision.refuted {
             self.flaps.note_own_refutation(now);
         }
+        // Peers could not reach this node, so its own suspicions may be unfounded. Restart their timeouts.
         if decision.death_refuted {
             self.suspicions.renew(now);
         }
@@ -196,11 +202,13 @@ impl Members {
         now: Instant,
         follow_ups: &mut Vec<MembershipAction>,
     ) {
+        // The suspicion comes first, because it takes the member's name from `decision.put`.
         let accused_name = self.change_suspicion(decision, now, follow_ups);
         if let Some(member) = decision.put.take() {
             self.put_record(member, now, follow_ups);
         }
 
+        // Flap damping counts a replacement by a new instance as a restart, and not as a death.
         if let Some(Change::Dead { member, why }) = decision.changes.first()
             && why.evidence != Evidence::Replaced
         {
@@ -259,6 +267,7 @@ impl Members {
             self.flaps.note_refutation(&member.id, now);
         }
 
+        // Peers that know only the claimant never confirm the suspicion, so a live claimant replaces them.
         if self.name_conflicts.has_live_claimant(name, now) {
             running.suspicion.claim(now);
         }
@@ -346,7 +355,8 @@ impl Members {
         }
     }
 
-    /// Inserts a record, replacing any record with the same name.
+    /// Inserts a record, replacing any record with the same name, and updates all state that is derived from
+    /// the records: removal timers, flap damping and the oldest member.
     fn put_record(&mut self, member: Arc<Member>, now: Instant, follow_ups: &mut Vec<MembershipAction>) {
         let name = member.id.shared_name();
 

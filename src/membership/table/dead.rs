@@ -2,7 +2,8 @@
 //! force-leave.
 //!
 //! A dead message names its sender (`from`), the member's first accuser (`by`), and the peers that confirmed
-//! the accusation (`confirmed_by`).
+//! the accusation (`confirmed_by`). Its `evidence` is normally that of the first accuser. The exception is a
+//! refused connection, which stands for all accusers.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -28,6 +29,8 @@ impl Members {
     /// # Errors
     /// Returns the reason if the message is dropped.
     pub fn dead(&self, message: &Dead, now: Instant, rng: &mut impl Rng) -> RuleResult {
+        // These three cases come first, because `accused_record` drops messages about another instance or an
+        // older incarnation.
         if self.is_former_local_instance(&message.id) && !self.leaving {
             return self.repeat_alive(now);
         }
@@ -63,6 +66,7 @@ impl Members {
         let change = if new_state == MemberState::Left {
             Change::Left { member: member.clone(), why: accusation_in(message, now) }
         } else {
+            // Prefer this node's own record of the accusation, if it suspected the member too.
             let why = match self.suspicion_of(record, message.incarnation) {
                 Some(running) => running.accusation(),
                 None => accusation_in(message, now),
@@ -111,6 +115,7 @@ impl Members {
     ) -> RuleResult {
         let mut accusers = self.credible_accusers(message);
         let from = accusers.next().ok_or(UpdateDropReason::Accuser)?.clone();
+        // The evidence belongs to `message.by`, which may have been skipped as not credible.
         let has_conclusive_evidence = from == message.by && message.evidence.is_full();
         let evidence = if has_conclusive_evidence { message.evidence } else { common_evidence(message) };
 

@@ -12,6 +12,9 @@
 //!                 a full probation period without a well-founded suspicion                 suspected again
 //! ```
 //!
+//! A suspicion is well-founded if it has conclusive evidence. A member that reaches the state `dead` in this
+//! diagram has *relapsed*.
+//!
 //! A member on probation is probed normally and its alive messages are broadcast, but it stays dead until the
 //! probation ends. If many members flap at the same time, the network is assumed to be at fault, and none of
 //! them is put on probation. A member that does not refute a suspicion during its probation is simply dead
@@ -94,7 +97,7 @@ impl FlapRecord {
         Self { run, ..Self::default() }
     }
 
-    /// Returns the time of the latest death, refutation or restart.
+    /// Returns the time of the latest death, refutation or restart, or `None` if there was none.
     fn last_incident(&self) -> Option<Instant> {
         let last_refutation = self.refuted.last().copied();
         let last_restart = self.restarts.last().copied();
@@ -171,7 +174,7 @@ pub(super) struct FlapDamping {
     /// The number of refutations within `window` from which a member may be flapping. Zero disables this rule.
     limit: usize,
     /// The history of each recently unstable member.
-    known: SortedMap<Name, FlapRecord>,
+    records: SortedMap<Name, FlapRecord>,
     /// The times of the local node's last `limit` refutations.
     own_refutations: VecDeque<Instant>,
     /// The time at which each member's probation ends, by member name.
@@ -204,17 +207,17 @@ impl FlapDamping {
     }
 
     fn record(&self, id: &NodeId) -> Option<&FlapRecord> {
-        self.known.get(id.name()).filter(|record| record.run == id.run())
+        self.records.get(id.name()).filter(|record| record.run == id.run())
     }
 
     /// Returns the record of `id`, after creating it or discarding its outdated parts.
     fn current_record(&mut self, id: &NodeId, now: Instant) -> &mut FlapRecord {
-        if self.known.len() >= MAX_RECORDS && !self.known.contains_key(id.name()) {
+        if self.records.len() >= MAX_RECORDS && !self.records.contains_key(id.name()) {
             self.evict_stable_records();
         }
         let relapse_window = self.relapse_window();
         let name = id.shared_name().clone();
-        let record = self.known.entry(name).or_insert_with(|| FlapRecord::new(id.run()));
+        let record = self.records.entry(name).or_insert_with(|| FlapRecord::new(id.run()));
 
         // A new instance inherits only the times of the restarts.
         if record.run != id.run() {
@@ -222,6 +225,7 @@ impl FlapDamping {
             *record = FlapRecord { restarts, ..FlapRecord::new(id.run()) };
         }
 
+        // Forget an old death, so that any death that remains in the record is recent.
         if record.died.is_some_and(|died| now.saturating_duration_since(died) > relapse_window) {
             record.died = None;
             record.relapsed = false;
@@ -230,14 +234,15 @@ impl FlapDamping {
     }
 
     fn evict_stable_records(&mut self) {
-        let evictable = self.known.iter().filter(|(_, record)| record.probation.is_none());
+        let evictable = self.records.iter().filter(|(_, record)| record.probation.is_none());
         let mut candidates: Vec<_> =
             evictable.map(|(name, record)| (record.last_incident(), name.clone())).collect();
+        // Records without an incident come first, followed by those with the oldest incidents.
         candidates.sort_unstable();
 
         let eviction_count = candidates.len().div_ceil(EVICTION_DIVISOR);
         for (_, name) in &candidates[..eviction_count] {
-            self.known.remove(name);
+            self.records.remove(name);
         }
     }
 
@@ -302,7 +307,7 @@ impl FlapDamping {
 
         // Compare with the average, but multiply instead of dividing.
         let all_refutations: usize =
-            self.known.values().map(|record| self.recent_refutations(record, now)).sum();
+            self.records.values().map(|record| self.recent_refutations(record, now)).sum();
         let other_refutations = all_refutations - member_refutations;
         member_refutations * cluster_size.max(1) > OUTLIER_FACTOR * other_refutations
     }
@@ -329,7 +334,7 @@ impl FlapDamping {
             return false;
         }
 
-        let relapsed = self.known.values().filter(|record| self.has_relapsed_recently(record, now));
+        let relapsed = self.records.values().filter(|record| self.has_relapsed_recently(record, now));
         relapsed.count() <= max_relapsed
     }
 
@@ -384,7 +389,7 @@ impl FlapDamping {
 
     /// Restarts the probation period of a member that was suspected, and must refute within `timeout`.
     fn restart_probation(&mut self, name: Name, timeout: Duration, now: Instant) {
-        let Some(record) = self.known.get_mut(&name) else { return };
+        let Some(record) = self.records.get_mut(&name) else { return };
         let Some(probation) = &mut record.probation else { return };
         probation.since = now;
 
@@ -458,15 +463,15 @@ impl FlapDamping {
     /// Records that the dead member `id` was readmitted. Returns `true` if the member has relapsed, but has
     /// not been on probation.
     fn note_return(&mut self, id: &NodeId, cluster_size: usize, now: Instant) -> bool {
-        if let Some(record) = self.known.get_mut(id.name())
+        if let Some(record) = self.records.get_mut(id.name())
             && record.has_served
         {
             record.has_served = false;
             return false;
         }
 
-        // Two faulty hosts suspend flap damping in a small cluster, but are still reported if they are a
-        // minority.
+        // This limit is more generous than that of `is_relapse`. In a small cluster, two relapsed members are
+        // too many for probation, but they are still reported if they are a minority.
         let are_two_a_minority = cluster_size > 4;
         let always_reported = if are_two_a_minority { 2 } else { 1 };
         let max_relapsed = (cluster_size / RELAPSE_DIVISOR).max(always_reported);
@@ -492,14 +497,14 @@ impl FlapDamping {
     /// probation.
     pub(super) fn end_probation(&mut self, name: &str) -> Option<Alive> {
         Arc::make_mut(&mut self.probations).remove(name);
-        let record = self.known.get_mut(name)?;
+        let record = self.records.get_mut(name)?;
         let probation = record.probation.take()?;
         Some(*probation.alive)
     }
 
     /// Returns the suspicion that the member `name` has not refuted, if the member is on probation.
     fn unrefuted(&self, name: &str) -> Option<Unrefuted> {
-        let probation = self.known.get(name)?.probation.as_ref()?;
+        let probation = self.records.get(name)?.probation.as_ref()?;
         probation.unrefuted
     }
 
@@ -514,11 +519,12 @@ impl FlapDamping {
         probation_timers.chain(report_ends).min()
     }
 
-    /// Returns the next step for one member on probation whose refutation is overdue.
+    /// Advances one member on probation whose refutation is overdue, and returns the step that was taken.
+    /// This uses up a reminder, or else ends the probation and records another death.
     pub(super) fn next_overdue(&mut self, now: Instant) -> Option<Overdue> {
         let is_overdue = |name: &Name| self.unrefuted(name).is_some_and(|suspicion| suspicion.due <= now);
         let name = self.probations.keys().find(|name| is_overdue(name))?.clone();
-        let probation = self.known.get_mut(&name)?.probation.as_mut()?;
+        let probation = self.records.get_mut(&name)?.probation.as_mut()?;
         let suspicion = probation.unrefuted.as_mut()?;
 
         if suspicion.reminders > 0 {
@@ -540,7 +546,7 @@ impl FlapDamping {
             self.probations.iter().find(|(name, end)| **end <= now && self.unrefuted(name).is_none())?;
         let name = name.clone();
 
-        if let Some(record) = self.known.get_mut(&name) {
+        if let Some(record) = self.records.get_mut(&name) {
             record.has_served = true;
         }
         self.end_probation(&name)
@@ -582,8 +588,8 @@ mod tests {
             // The bound also holds if many members die at the same time.
             flaps.note_death(&id(i), DeathCause::Ordinary, at(i / 300 * 300));
             assert!(
-                flaps.known.len() <= MAX_RECORDS
-                    && flaps.known.len() > i.min(MAX_RECORDS - MAX_RECORDS / EVICTION_DIVISOR)
+                flaps.records.len() <= MAX_RECORDS
+                    && flaps.records.len() > i.min(MAX_RECORDS - MAX_RECORDS / EVICTION_DIVISOR)
             );
         }
         assert!(flaps.record(&id(0)).is_some() && flaps.record(&id(1)).is_none());

@@ -41,6 +41,7 @@ impl Members {
             MemberState::Suspect | MemberState::Dead if self.is_unconfirmed(id, *incarnation) => {
                 self.note_unconfirmed(id, *incarnation)
             }
+            // Any other such report is handled like a failed probe by this node.
             MemberState::Suspect | MemberState::Dead => {
                 self.accuse(id, *incarnation, Evidence::PushPull, now, rng)
             }
@@ -60,11 +61,13 @@ impl Members {
     }
 
     /// Rebroadcasts the leave messages that a returning member may have missed while it was considered dead.
-    /// Does nothing unless the record `new` marks a dead member as alive again.
+    /// Call this with every `new` record, before it is stored. It broadcasts only if that record marks a dead
+    /// member as alive again.
     ///
     /// Push/pull alone may not deliver these messages, because a partition can heal through a recently joined
     /// node. That node knows nothing about the members that left before it joined.
     pub(super) fn repeat_missed_leaves(&mut self, new: &Member, actions: &mut Vec<MembershipAction>) {
+        // Remember the latest leave, so that the table is scanned only if the member can have missed one.
         if new.state == MemberState::Left {
             self.last_leave = self.last_leave.max(Some(new.since));
             return;

@@ -83,6 +83,7 @@ impl NameConflicts {
 
         // Keep the stored message if the new message is older.
         if alive.incarnation >= claim.alive.incarnation {
+            // An ack from the previous claimant says nothing about a different instance.
             if alive.id != claim.alive.id {
                 claim.verified_until = None;
             }

@@ -27,6 +27,7 @@ impl Members {
     /// # Errors
     /// Returns the reason if the message is dropped.
     pub fn suspect(&self, message: &Suspect, now: Instant, rng: &mut impl Rng) -> RuleResult {
+        // This comes first, because `accused_record` drops messages about an older incarnation.
         if self.has_refuted(&message.id, message.incarnation) {
             return self.repeat_refutation(&message.from, now);
         }
@@ -121,8 +122,8 @@ impl Members {
 
     /// Returns the broadcast that passes `message` on, or `None` if its evidence is too weak.
     fn suspicion_broadcast(&self, record: &Member, message: &Suspect) -> Option<(Name, Message)> {
-        // On the wire, an unreachable host without helpers stands for a helper's report to the prober, which
-        // nobody refutes. Send it as an ordinary failed probe.
+        // A node that probed without helpers must not send `Silent { helpers: 0 }`. On the wire, that marks a
+        // helper's report to the prober, which the suspect would not refute. Send an ordinary failed probe.
         let evidence = match message.evidence {
             Evidence::Silent { helpers: 0 } => message.evidence.without_dial(),
             other => other,
@@ -173,6 +174,7 @@ impl Members {
         }
 
         let available = self.members.count(MemberState::Alive).saturating_sub(exit.absent);
+        // The quorum counts this node as well as its peers.
         let quorum = available.clamp(1, 1 + Dead::MAX_CONFIRMATIONS) as u32;
         self.suspicions.change(id.shared_name(), now, |suspicion| {
             for witness in exit.witnesses {
@@ -243,6 +245,7 @@ impl Members {
     /// Reminds a member on probation of a suspicion, or records that the member is dead again.
     pub(super) fn unrefuted_on_probation(&self, overdue: Overdue) -> Option<Decision> {
         match overdue {
+            // A node that has left sends no reminders.
             Overdue::Remind(_) if self.leaving => Some(Decision::default()),
             Overdue::Remind(Alive { id, incarnation, addr, .. }) => {
                 let run = id.run();

@@ -65,6 +65,10 @@ impl RunningSuspicion {
         Accusation { confirmed_by, evidence, ..self.accusation.clone() }
     }
 
+    fn have_final_reminders_started(&self) -> bool {
+        self.answer_due.is_some()
+    }
+
     fn is_accuser(&self, name: &Name) -> bool {
         self.accusation.by == *name || self.suspicion.confirmed_by().contains(name)
     }
@@ -92,6 +96,7 @@ impl RunningSuspicion {
         if !self.has_final_reminders(config) || gap.is_zero() || time_left <= gap {
             return None;
         }
+        // Once the first of them is past, the next reminder follows after `gap`.
         let time_until_first = time_left.saturating_sub(2 * gap);
         Some(now + time_until_first.max(gap))
     }
@@ -182,7 +187,7 @@ impl Suspicions {
         Some(ended)
     }
 
-    /// Modifies a member's suspicion, if there is one, and reschedules its deadline.
+    /// Modifies a member's suspicion, if there is one, and reschedules its deadline and its reminders.
     pub(super) fn change(&mut self, name: &Name, now: Instant, change: impl FnOnce(&mut Suspicion)) {
         let Some(running) = self.running.get_mut(name) else { return };
         let was_silent = running.suspicion.is_silent();
@@ -192,8 +197,9 @@ impl Suspicions {
         // Unless this node is the only accuser, the first reminder is timed from the deadline, which may have
         // moved.
         let has_become_silent = !was_silent && running.suspicion.is_silent();
-        let has_early_reminder = running.answer_due.is_none() && self.reminders.get(name).is_some();
-        if has_become_silent || (has_early_reminder && !self.is_sole_accuser(name)) {
+        let has_regular_reminder =
+            !running.have_final_reminders_started() && self.reminders.get(name).is_some();
+        if has_become_silent || (has_regular_reminder && !self.is_sole_accuser(name)) {
             self.schedule_first_reminder(name, now);
         }
     }
@@ -242,6 +248,7 @@ impl Suspicions {
     }
 
     /// Returns the next suspect whose deadline has passed. The suspect stays queued until its suspicion ends.
+    /// A suspect that is still owed its final reminders gets a later deadline instead.
     pub(super) fn next_expired(&mut self, now: Instant) -> Option<Name> {
         loop {
             let name = self.deadlines.first_due(now)?.clone();
@@ -258,11 +265,12 @@ impl Suspicions {
     /// `true`. The extension gives the suspect time to respond even if the reminders are sent late.
     fn extend_for_final_reminders(&mut self, name: &Name, now: Instant) -> bool {
         let Some(running) = self.running.get_mut(name) else { return false };
-        let are_starting = running.answer_due.is_none()
+        let are_starting = !running.have_final_reminders_started()
             && running.has_final_reminders(&self.config)
             && running.deadline() <= now + self.config.nack_delay();
 
         if are_starting {
+            // This leaves time for both final reminders, which are a quarter of the nack delay apart.
             running.answer_due = Some(now + self.config.nack_delay() / 2);
             self.deadlines.set(name.clone(), running.deadline());
         }
@@ -279,7 +287,8 @@ impl Suspicions {
         self.reminders.pop_due(now)
     }
 
-    /// Schedules the next reminder to a suspect, and returns the reminder to send now, if any.
+    /// Schedules the next reminder to a suspect, and returns the reminder to send now, if any. Extends the
+    /// deadline if this is the first of the final reminders.
     ///
     /// If this node is the only accuser, it keeps repeating the suspect message. Peers may be ignoring this
     /// node, the message may have been lost, or the failed probe may have been this node's fault.
@@ -300,14 +309,17 @@ impl Suspicions {
             self.reminders.set(name.clone(), next_time);
         }
 
-        let repeats_accusation = if is_sole_accuser || running.suspicion.is_silent() {
-            running.is_accuser(&self.local)
+        let reminder = if is_sole_accuser {
+            Reminder::Accusation
+        } else if running.suspicion.is_silent() {
+            if running.is_accuser(&self.local) { Reminder::Accusation } else { Reminder::Question }
         } else if has_too_many_suspects {
             return None;
+        } else if running.suspicion.is_proven() {
+            Reminder::Question
         } else {
-            !running.suspicion.is_proven()
+            Reminder::Accusation
         };
-        let reminder = if repeats_accusation { Reminder::Accusation } else { Reminder::Question };
         running.reminded = Some(reminder);
         Some(reminder)
     }
@@ -336,8 +348,10 @@ impl Suspicions {
             let lead_time = if running.is_accuser(&self.local) { nack_delay } else { nack_delay / 2 };
             Some(now + time_left.saturating_sub(lead_time))
         } else if self.is_sole_accuser(name) {
+            // This node may be the only one to notify the suspect, so the regular reminders count from now.
             running.next_reminder_time(&self.config, now, now)
         } else if self.config.own_verdicts {
+            // Only this node's own timeout can declare the suspect dead, so it first checks for a refutation.
             let lead_time = 2 * self.config.suspicion_base();
             Some(now + time_left.saturating_sub(lead_time))
         } else {
