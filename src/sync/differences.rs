@@ -104,6 +104,7 @@ pub fn find(view: &View, comparison: &[u8], rng: &mut impl Rng) -> Result<(OwnBy
     let dead_groups = view.count(MemberState::Dead).div_ceil(MAX_DEAD_REQUESTS) as u32;
     let requested_group = rng.random_range(0..dead_groups.max(1));
 
+    // Skip the scan of the table if there is nothing to send or to request.
     if differing.is_empty() && peer_marks.is_empty() && dead_groups == 0 {
         return Ok((encode_records(view, std::iter::empty()), Bytes::new()));
     }
@@ -121,6 +122,7 @@ pub fn find(view: &View, comparison: &[u8], rng: &mut impl Rng) -> Result<(OwnBy
         }
 
         if member.state.is_gone() {
+            // The peer has a mark for this member only if it has missed the death or leave.
             let is_present_on_peer =
                 peer_marks.binary_search_by_key(&name_hash, |mark| name_hash_of(*mark)).is_ok();
             if is_present_on_peer {
@@ -135,6 +137,7 @@ pub fn find(view: &View, comparison: &[u8], rng: &mut impl Rng) -> Result<(OwnBy
         }
     }
 
+    // Also request the peer's records that have no identical local record, such as unknown members.
     for (mark, is_matched) in peer_marks.iter().zip(is_peer_mark_matched) {
         if !is_matched {
             to_request.push(name_hash_of(*mark));

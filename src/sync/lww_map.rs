@@ -325,6 +325,7 @@ impl LwwMap {
             None => nth_before(self.by_time.iter().map(|(time, _)| *time), before, max_writes),
         };
         match last_dropped {
+            // A cutoff is exclusive, so it must lie just after the last write to drop.
             Some(time) => before.min(time.saturating_add(1)),
             None => before,
         }
@@ -413,10 +414,13 @@ impl LwwMap {
         // The index must share the stored allocation of a known key.
         let (stored_key, current) = self.entries.at(slot).unzip();
         let key = stored_key.cloned().unwrap_or(key);
+        // Versions are ordered by time, and then by value.
         if current.is_some_and(|current| *current >= version) {
             return Ok(Applied::Outdated);
         }
 
+        // An evicting map gives each write a rank for its eviction order, unless the write is too old to
+        // keep.
         let rank = self.eviction.as_ref().and_then(|eviction| eviction.admit(&version));
         let is_evicted_on_arrival = self.eviction.is_some() && rank.is_none();
         if is_evicted_on_arrival {

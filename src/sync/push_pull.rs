@@ -46,7 +46,7 @@ impl OwnState {
     /// Returns this node's encoded push/pull state, which includes all known members. For HashiCorp's wire
     /// format, use [`OwnState::at`] instead.
     pub fn get(&mut self, members: &Members, is_join: bool) -> OwnBytes {
-        // No member can have expired by the node's own start time.
+        // `at` omits members that died long before the given time. The node's own start time omits none.
         self.at(members, is_join, members.local().since)
     }
 
@@ -91,7 +91,8 @@ fn encode_full_state(members: &Members, now: Instant) -> EncodedState {
     let mut append = |member: &Member| {
         let mut record = record_of(member);
         if config.wire.checks_versions_of_the_dead() && member.state != MemberState::Alive {
-            // HashiCorp's memberlist uses these versions only for its compatibility check.
+            // HashiCorp's memberlist uses these versions only for its compatibility check. Send this node's
+            // versions, so that a member that is not alive cannot fail that check.
             record.alive.versions = local.versions;
         }
         config.wire.append_remembered(&record, &mut bytes);

@@ -46,6 +46,9 @@ const DIAL_TURN: u32 = 0;
 /// The position in the cycle of the attempt that contacts a missing seed.
 const SEED_TURN: u32 = ATTEMPT_CYCLE / 2;
 
+/// One seed attempt in this many chooses among all missing seeds, and not only those that were never members.
+const ALL_SEEDS_ONE_IN: u32 = 4;
+
 /// Maximum number of recently failed members that get priority for reconnection attempts. They are contacted
 /// in random order.
 const MAX_RECENT_DEATHS: usize = 16;
@@ -110,12 +113,12 @@ pub struct Reconnect {
     next: Option<Instant>,
     /// Counts the attempts from a random start. It determines the position in the [cycle](ATTEMPT_CYCLE).
     attempts: u32,
-    /// The members that were most recently declared dead. This list and `rest` may include members that have
+    /// The members that were most recently declared dead. This list and `pass` may include members that have
     /// since returned.
-    latest: Vec<Name>,
+    recent_deaths: Vec<Name>,
     /// The dead members that remain to be contacted in the current pass over all dead members. The list is
     /// built at the start of the pass, and members are taken from its end.
-    rest: Vec<Name>,
+    pass: Vec<Name>,
     /// The members that were last found at seed addresses, cached to avoid scanning the member table.
     at_seeds: Vec<Name>,
 }
@@ -127,8 +130,8 @@ impl Reconnect {
             interval: config.heal_interval,
             next: None,
             attempts: rng.random_range(0..ATTEMPT_CYCLE),
-            latest: Vec::new(),
-            rest: Vec::new(),
+            recent_deaths: Vec::new(),
+            pass: Vec::new(),
             at_seeds: Vec::new(),
         };
         reconnect.schedule(now, rng);
@@ -148,11 +151,11 @@ impl Reconnect {
             return;
         }
 
-        if self.latest.len() == MAX_RECENT_DEATHS {
+        if self.recent_deaths.len() == MAX_RECENT_DEATHS {
             let evicted_index = rng.random_range(0..MAX_RECENT_DEATHS);
-            self.latest.swap_remove(evicted_index);
+            self.recent_deaths.swap_remove(evicted_index);
         }
-        self.latest.push(name);
+        self.recent_deaths.push(name);
     }
 
     /// Postpones the next reconnection attempt by one interval, without skipping any target. Call this while
@@ -188,7 +191,8 @@ impl Reconnect {
             return None;
         }
 
-        // Only about `NODES_PER_TARGET` of the live nodes make an attempt for each target.
+        // Make an attempt with the probability `NODES_PER_TARGET * target_count / live_count`, so that about
+        // `NODES_PER_TARGET` of the live nodes try each target.
         let live_count = view.alive_count().max(1);
         let is_selected = rng.random_range(0..live_count) < NODES_PER_TARGET.saturating_mul(target_count);
         if !is_selected {
@@ -240,9 +244,9 @@ impl Reconnect {
 
     /// Takes a random member that died recently and is still missing.
     fn take_recent_death(&mut self, view: &View, rng: &mut impl Rng) -> Option<(Name, SocketAddr)> {
-        while !self.latest.is_empty() {
-            let index = rng.random_range(0..self.latest.len());
-            let name = self.latest.swap_remove(index);
+        while !self.recent_deaths.is_empty() {
+            let index = rng.random_range(0..self.recent_deaths.len());
+            let name = self.recent_deaths.swap_remove(index);
             if let Some(addr) = addr_if_missing(&name, view) {
                 return Some((name, addr));
             }
@@ -253,13 +257,13 @@ impl Reconnect {
     /// Starts a pass over all missing members, in random order.
     fn start_pass(&mut self, view: &View, rng: &mut impl Rng) {
         let missing = view.all().filter(|member| is_missing(member, view));
-        self.rest = missing.map(|member| member.id.shared_name().clone()).collect();
-        self.rest.shuffle(rng);
+        self.pass = missing.map(|member| member.id.shared_name().clone()).collect();
+        self.pass.shuffle(rng);
     }
 
     /// Takes the next member of the current pass that is still missing.
     fn continue_pass(&mut self, view: &View) -> Option<(Name, SocketAddr)> {
-        while let Some(name) = self.rest.pop() {
+        while let Some(name) = self.pass.pop() {
             if let Some(addr) = addr_if_missing(&name, view) {
                 return Some((name, addr));
             }
@@ -282,7 +286,7 @@ fn choose_seed(missing_seeds: &[SocketAddr], view: &View, rng: &mut impl Rng) ->
     let has_member = |addr: &SocketAddr| view.all().any(|member| member.addr == *addr);
     let unknown_seeds: Vec<_> = missing_seeds.iter().copied().filter(|addr| !has_member(addr)).collect();
 
-    let considers_all_seeds = unknown_seeds.is_empty() || rng.random_range(0..ATTEMPT_CYCLE) == 0;
+    let considers_all_seeds = unknown_seeds.is_empty() || rng.random_range(0..ALL_SEEDS_ONE_IN) == 0;
     let candidates = if considers_all_seeds { missing_seeds } else { &unknown_seeds };
     let index = rng.random_range(0..candidates.len());
     candidates[index]

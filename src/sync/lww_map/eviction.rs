@@ -271,9 +271,10 @@ impl Eviction {
         earliest(unprotected, protected)
     }
 
-    /// Returns the time of a local write. No two are equal, because a cutoff cannot separate equal times.
+    /// Assigns the time of a local write. No two are equal, because a cutoff cannot separate equal times.
     pub(super) fn next_write_time(&mut self, now: u64) -> u64 {
-        // With its own clock, a replica that is behind would write entries that are evicted first.
+        // Date the write after the newest stored write. If this replica's clock is behind, its writes would
+        // otherwise be evicted first.
         let limit = now.saturating_add(MAX_LEAD);
         let newest_stored = self.unprotected.newest_before(limit).max(self.protected.newest_before(limit));
         let after_newest = self.last_local_write.max(newest_stored).saturating_add(1);
@@ -304,10 +305,12 @@ impl Eviction {
         is_idle && is_over_capacity
     }
 
-    /// Returns the cutoffs that evict the least valuable entry, or `None` if the map is empty.
+    /// Returns the cutoffs that evict the least valuable entry, or `None` if the map is empty. A cutoff is
+    /// exclusive, so it lies one microsecond after that entry's time.
     fn next_cutoffs(&self, budget: usize, now: u64) -> Option<Cutoffs> {
         let (earliest_expiry, _) = self.by_expiry.first()?;
         let reserve = self.unprotected_reserve(budget, now);
+        // The reserve always has room for one entry, however large.
         let exceeds_reserve = self.unprotected.memory > reserve && self.unprotected.by_time.len() > 1;
 
         let cutoffs = if exceeds_reserve || self.protected.by_time.is_empty() {
@@ -316,6 +319,7 @@ impl Eviction {
         } else if *earliest_expiry < now.saturating_sub(MIN_EXPIRED_RETENTION) {
             Cutoffs { expired: earliest_expiry + 1, ..Cutoffs::default() }
         } else {
+            // This raises both classes' cutoffs, because the unprotected cutoff is never the lower one.
             let oldest = self.protected.oldest()?;
             Cutoffs::written_before(oldest.checked_add(1)?)
         };
@@ -415,6 +419,7 @@ impl LwwMap {
         eviction.cutoffs = cutoffs;
 
         let policy = eviction.policy;
+        // Count in a copy, because `take` borrows the whole map.
         let mut evicted = eviction.evicted;
         for key in keys {
             let Some(version) = self.take(&key) else { continue };

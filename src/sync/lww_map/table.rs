@@ -142,6 +142,7 @@ impl Table {
         let lower = &mut self.leaves[lower_index];
         lower.tags.extend(upper.tags);
         lower.entries.extend(upper.entries);
+        // The neighbour may have been almost full.
         self.split_if_full(lower_index);
     }
 

@@ -84,7 +84,8 @@ pub fn replay(base: &mut MapFile, checksum: u32, journal: &[u8]) -> Result<Repla
         unread = rest;
     }
 
-    // The first record is written atomically, and a power failure can damage only the last record.
+    // `unread` is now empty, or starts with a damaged record. A power failure explains that only for the last
+    // record, and never for the first base record, which is written atomically.
     if base_checksums.is_empty() || has_intact_changes(unread) {
         return Err(MapFileError::DamagedJournal);
     }

@@ -100,12 +100,14 @@ impl Seeds {
             .map(|(addr, _)| *addr)
             .collect();
 
-        // A member stays in the cache for as long as it accounts for a seed address.
+        // First strike off the addresses of the cached members. A member that strikes off none leaves the
+        // cache.
         cached_members.retain(|name| {
             let Some(member) = view.get(name) else { return false };
             remove_addr_unless_dead(&mut missing, member)
         });
 
+        // Then search the table for the remaining addresses, and cache the members that are found.
         for member in view.all() {
             if missing.is_empty() {
                 break;
