@@ -162,6 +162,7 @@ impl<R> Drop for Responder<R> {
             // The downcast succeeds only if the result type is `()`.
             let any_reply: &mut dyn Any = &mut reply;
             let Some(unit_reply) = any_reply.downcast_mut::<Option<oneshot::Sender<()>>>() else { return };
+            // During a panic, the message has not been handled, so its sender must not see a success.
             if let Some(unit_reply) = unit_reply.take()
                 && !std::thread::panicking()
             {

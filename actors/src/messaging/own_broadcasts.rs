@@ -85,7 +85,7 @@ impl Future for BroadcastSent {
 }
 
 impl MessagingNode {
-    /// Queues a broadcast to all peers. See [`Cluster::broadcast_bytes`](crate::Cluster::broadcast_bytes).
+    /// Queues a broadcast to all peers. If the node knows no other member, the broadcast is discarded.
     pub(crate) fn broadcast(
         &self,
         kind: &'static str,

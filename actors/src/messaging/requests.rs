@@ -108,6 +108,7 @@ impl MessagingNode {
         mut try_queue: impl FnMut() -> Result<T, SendError>,
     ) -> Result<T, SendError> {
         let link = self.link_to(peer)?;
+        // If no earlier sender waits, the message need not wait for a turn.
         if !link.waiters.has_line(&self.core, handler) {
             match try_queue() {
                 Err(SendError::Full) => {}

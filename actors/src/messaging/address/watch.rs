@@ -60,6 +60,7 @@ pub(super) async fn ended(target: &Peer) {
     let mut closing = target.node.core.closing.follow();
     tokio::select! {
         biased;
+        // Nothing is ever sent, so this completes when the channel closes.
         _ = channel.changed() => {}
         _ = closing.until(|closing| *closing) => {}
     }
@@ -124,13 +125,16 @@ async fn poll(peer: Peer) {
                 AskError::NotSent(NotSent::Never(Cause::NoHandler))
                 | AskError::Send(SendError::Gone | SendError::Leaving | SendError::Untyped(_)),
             ) => addresses.clear(),
+            // The addresses stay watched, so a later poll checks them again.
             Err(_) => {}
         }
     }
 }
 
-/// Returns the watched numbers that follow `last_polled`, and wraps around. If there are none, removes the peer's
-/// entry, so that the next watcher starts a new task.
+/// Returns the handler numbers for the next poll, and advances `last_polled`. The batch continues after `last_polled`
+/// and wraps around, so that every address gets its turn.
+///
+/// If no address is watched, removes the peer's entry, so that the next watcher starts a new task, and returns `None`.
 fn next_batch(peer: &Peer, last_polled: &mut u64) -> Option<Vec<u64>> {
     // A poll must also fit a low `max_message_size`.
     let max_count = (peer.max_message() / BYTES_PER_ADDRESS).clamp(1, MAX_POLLED);

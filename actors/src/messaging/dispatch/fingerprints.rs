@@ -55,9 +55,10 @@ impl MessagingLocal {
     ) {
         let kind = tagged_kind::untag(wire_kind);
         let has_fingerprint = kind.len() < wire_kind.len();
-        let route = if has_fingerprint { self.route(HandlerName::of(kind)) } else { None };
+        // Types can be compared only if the message has a fingerprint, and a handler is running.
+        let route_to_check = if has_fingerprint { self.route(HandlerName::of(kind)) } else { None };
 
-        if let Some(route) = &route {
+        if let Some(route) = &route_to_check {
             let served = &route.message_type;
             let Some(comparison) = self.handlers.remote_types.compare(wire_kind, served) else {
                 self.hold_until_described(from, wire_kind, served, message);
@@ -73,7 +74,8 @@ impl MessagingLocal {
         let UnlinkedMessage { bytes, reliable, reply } = message;
         let mut incoming = IncomingMessage::new(from, kind, Payload::Owned(bytes));
         incoming.reliable = reliable;
-        let receipt = match route {
+        let receipt = match route_to_check {
+            // Another lookup could find a new handler, whose type has not been checked.
             Some(route) => (route.deliver)(&route, &self.core, &mut incoming),
             None => self.deliver(incoming),
         };

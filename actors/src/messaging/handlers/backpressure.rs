@@ -103,6 +103,7 @@ impl PausedKinds {
     }
 
     /// Returns the kinds for which the bulk connection must send a pause frame, because the main connection has not.
+    /// Records those frames as sent over the bulk connection, so that their resumes are repeated.
     pub(crate) fn for_bulk_connection(&self) -> Vec<HandlerName<'static>> {
         let mut kinds = Vec::new();
         for pause in self.pauses.borrow_mut().iter_mut().filter(|pause| !pause.is_sent) {
@@ -130,11 +131,13 @@ impl PausedKinds {
 
             let stays_paused = !handlers.is_half_free(kind, waker);
             if stays_paused {
+                // Repeating the pause keeps the sender waiting, which is worthwhile only if the handler is not stuck.
                 let has_progressed = pause.check_progress(handlers, waker);
                 if has_progressed || !was_sent {
                     send_pause(kind, &mut send);
                 }
             } else if pause.is_sent_over_bulk {
+                // The first resume is due immediately, so this call still sends it.
                 repeats.push(RepeatedResume { kind, due: now(), delay: FIRST_REPEAT_DELAY });
             } else if was_sent {
                 send_resume(kind, &mut send);
@@ -142,18 +145,25 @@ impl PausedKinds {
             stays_paused
         });
 
-        for repeat in repeats.iter_mut().filter(|repeat| repeat.due <= now()) {
-            send_resume(repeat.kind, &mut send);
-            repeat.due = now() + repeat.delay;
-            repeat.delay *= 2;
-        }
-        // Each delay has been doubled since it was last used.
-        repeats.retain(|repeat| repeat.delay <= 2 * MAX_REPEAT_DELAY);
+        send_due_resumes(&mut repeats, &mut send);
 
         let repeat_times = repeats.iter().map(|repeat| repeat.due);
         let check_times = pauses.iter().map(|pause| pause.next_check);
         repeat_times.chain(check_times).min()
     }
+}
+
+/// Sends the repeated resumes that are due, and removes those whose repetitions have ended.
+#[inline]
+fn send_due_resumes(repeats: &mut Vec<RepeatedResume>, send: &mut impl FnMut(FlowControl<'_>)) {
+    for repeat in repeats.iter_mut().filter(|repeat| repeat.due <= now()) {
+        send_resume(repeat.kind, send);
+        repeat.due = now() + repeat.delay;
+        repeat.delay *= 2;
+    }
+
+    // Each delay has been doubled since it was last used, so the limit is doubled too.
+    repeats.retain(|repeat| repeat.delay <= 2 * MAX_REPEAT_DELAY);
 }
 
 fn send_pause(kind: HandlerName<'_>, send: &mut impl FnMut(FlowControl<'_>)) {

@@ -12,7 +12,7 @@ use crate::runtime::overload::RequestTimes;
 /// Every message moves this value several times, so its fields are compact.
 pub(super) struct MessageContext {
     size: u32,
-    /// The low 32 bits of the node's clock at the arrival of a request, in milliseconds.
+    /// The low 32 bits of the node's clock at the arrival of a request, in milliseconds. Unused without a deadline.
     arrival_clock: u32,
     /// The request's deadline.
     pub(super) deadline: Option<Instant>,

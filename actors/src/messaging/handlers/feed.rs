@@ -99,7 +99,7 @@ pub(super) struct HandlerFeed<T: Handled> {
     /// Whether a request has failed since the last check that the actor is running.
     has_failed: bool,
     batch_size: BatchSize,
-    /// The number of further messages that this pass may forward.
+    /// The number of further messages that this pass may forward. Also 0 until the pass has begun its batch.
     batch_left: usize,
     full_window_check: Ticker,
     /// The handler's progress at the last check of a full window.
@@ -120,7 +120,7 @@ impl<T: Handled> Feed for HandlerFeed<T> {
             *has_failed |= result.is_err();
             has_succeeded |= result.is_ok();
 
-            // Any other message has nothing to report, send or drop.
+            // Select only the messages that leave something to report, drop or send.
             result.is_err() || needs_drop::<T::Result>() || context.needs_ending()
         });
         for (context, result) in ended {
@@ -130,6 +130,7 @@ impl<T: Handled> Feed for HandlerFeed<T> {
         if has_succeeded {
             results.note_success();
         }
+        // A panic must be noted before the losses are reported, so that they are attributed to that panic.
         if window.woken_slots().take_panicked() {
             results.note_panic();
         }
@@ -149,6 +150,7 @@ impl<T: Handled> Feed for HandlerFeed<T> {
             self.results.report_lost();
             if !self.queue.target.connected() {
                 self.abandon();
+                // The queue is now closed and empty, so this call only updates the status.
                 status = self.fill_window(max_arrival);
             }
         }
@@ -186,6 +188,8 @@ impl<T: Handled> Feed for HandlerFeed<T> {
         self.results.response_check.stop();
         self.full_window_check.stop();
         self.checked_progress = None;
+
+        // The next pass, on the actor's thread, starts the stopped timers again if they are needed.
         self.waker.wake_by_ref();
     }
 }
@@ -222,10 +226,11 @@ impl<T: Handled> HandlerFeed<T> {
         // Consecutive messages share one lock and one clock reading. Both are given up whenever application code runs,
         // because that code could block the expiry task, and makes the reading stale.
         let mut slots_guard = None;
+        // While this is set, a request with a later deadline is admitted without another clock reading.
         let mut admits_all_after = None;
 
         let not_taken = loop {
-            if let Some(status) = self.check_next_message(max_arrival) {
+            if let Some(status) = self.prepare_next_message(max_arrival) {
                 return status;
             }
             let Some(message) = self.taken.pop() else {
@@ -272,10 +277,10 @@ impl<T: Handled> HandlerFeed<T> {
         }
     }
 
-    /// Returns the reason why the next message in `taken` must wait, if it must. Begins the batch of this pass if that
-    /// message is the first.
+    /// Makes room in this pass's batch for the next message in `taken`, by beginning the batch if necessary. If that
+    /// message must wait, returns the reason.
     #[inline(always)]
-    fn check_next_message(&mut self, max_arrival: u64) -> Option<FeedStatus> {
+    fn prepare_next_message(&mut self, max_arrival: u64) -> Option<FeedStatus> {
         let (message, _) = self.taken.front()?;
         if message.arrival > max_arrival {
             return Some(FeedStatus::Later(message.arrival));
@@ -290,6 +295,8 @@ impl<T: Handled> HandlerFeed<T> {
         None
     }
 
+    /// Sets the size of this pass's batch. Only a pump that has moved to the actor's thread limits the size, because a
+    /// slow handler then delays the pump's responses.
     fn begin_batch(&mut self) {
         let is_on_actor_thread = self.queue.thread().is_some();
         self.batch_left = if is_on_actor_thread { self.batch_size.next(now()) } else { usize::MAX };
@@ -303,6 +310,7 @@ impl<T: Handled> HandlerFeed<T> {
         Ok(())
     }
 
+    /// Reads the clock, and decides whether a request is sent to the handler or dropped.
     #[inline(never)]
     fn admit(&mut self, request: &MessageContext, deadline: Instant) -> Admission {
         let now = now();
@@ -373,7 +381,7 @@ impl<T: Handled> HandlerFeed<T> {
         }
     }
 
-    /// Cancels expired requests, unless the timer thread does so.
+    /// Cancels expired requests while the pump runs on the node's thread. Afterwards, a watchdog does so.
     fn watch_deadlines(&mut self) {
         if self.window.has_deadlines() && self.queue.thread().is_none() {
             let task = self.expiry_task.get_or_insert_with(|| Box::pin(self.window.expiry_task()));
@@ -387,6 +395,7 @@ impl<T: Handled> HandlerFeed<T> {
             return;
         }
         let Some((_, arbiter)) = self.queue.thread() else { return };
+        // A watchdog replaces the task that this feed has polled itself.
         self.expiry_task = None;
 
         let core = &self.queue.core;
@@ -419,6 +428,7 @@ impl<T: Handled> Drop for HandlerFeed<T> {
 
         // A message in flight is lost, unless it has succeeded and only its result is uncollected.
         let mut lost = self.window.in_flight();
+        // Every ended message is selected, so that it is dropped here.
         self.window.take_ended(|_, result| {
             if result.is_ok() {
                 lost -= 1;
@@ -426,7 +436,8 @@ impl<T: Handled> Drop for HandlerFeed<T> {
             true
         });
 
-        // If the node is still running, those messages were lost because the actor's arbiter has stopped.
+        // If the node is still running, those messages were lost because the actor's arbiter has stopped. Only that
+        // loss is reported.
         let is_node_closing = *self.queue.core.closing.borrow();
         if !is_node_closing {
             self.queue.report_lost(lost);

@@ -52,6 +52,7 @@ pub(super) struct Pump {
     /// overtake them.
     draining: Vec<DrainingFeed>,
     knows_actor_thread: bool,
+    /// Measures [`FIRST_RESULT_TIMEOUT`], from the first time that the pump waits for the actor.
     first_result_timeout: Option<Pin<Box<Sleep>>>,
 }
 
@@ -106,6 +107,7 @@ impl Pump {
         // If the arbiter has stopped, the task is dropped, which ends the pump.
         arbiter.spawn(report_panic(core, "pump", task));
 
+        // This task stays on the node's thread, and passes wakeups to the moved pump until that pump ends.
         poll_fn(|cx| relay.wakeups.poll_relay(cx)).await;
     }
 
@@ -121,7 +123,7 @@ impl Pump {
                 feed.collect();
             }
         }
-        if let Some(arbiter) = self.find_other_arbiter() {
+        if let Some(arbiter) = self.learn_actor_thread() {
             return Poll::Ready(PumpExit::MoveTo(arbiter));
         }
 
@@ -207,20 +209,24 @@ impl Pump {
     /// Returns `Pending` if the actor gets a turn before a type at its limit is overtaken. The pump is then woken after
     /// that turn. `has_forwarded` is true if the type has reached its limit in this pass.
     fn poll_actor_turn(&mut self, has_forwarded: bool, cx: &mut Context<'_>) -> Poll<()> {
+        // The actor has had no time for the messages of this pass, and another feed is about to overtake them.
         if has_forwarded && !self.by_arrival.is_empty() {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
+
+        // Yielding gives no turn to an actor on another thread. So while the thread is unknown, wait for the actor's
+        // first result, unless there is no other feed that could overtake.
         if self.knows_actor_thread || self.feeds.len() == 1 {
             return Poll::Ready(());
         }
-
         let timeout = self.first_result_timeout.get_or_insert_with(|| Box::pin(sleep(FIRST_RESULT_TIMEOUT)));
         timeout.as_mut().poll(cx)
     }
 
-    /// Returns the actor's arbiter if it has just become known, and runs on another thread.
-    fn find_other_arbiter(&mut self) -> Option<ArbiterHandle> {
+    /// Records the actor's thread, the first time that a feed knows it. If the actor runs on another thread's arbiter,
+    /// announces the move to the feeds' queues, and returns the arbiter to which the pump must move.
+    fn learn_actor_thread(&mut self) -> Option<ArbiterHandle> {
         if self.knows_actor_thread {
             return None;
         }

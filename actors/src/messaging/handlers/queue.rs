@@ -138,6 +138,7 @@ impl<T> QueueState<T> {
         let queued_bytes = self.items.bytes();
         let is_within_limits = self.items.len() <= max_count && bytes_in_flight + queued_bytes <= PAUSE_BYTES;
         if is_within_limits {
+            // Move all messages in one step.
             std::mem::swap(taken, &mut self.items);
             // Both lists would otherwise keep the memory of the largest burst.
             taken.shrink_to(PAUSE_DEPTH);
@@ -248,6 +249,7 @@ impl<T: Handled> HandlerQueue<T> {
     /// higher limit applies to it.
     #[inline]
     pub(super) fn has_room(&self, len: usize, can_pause: bool) -> bool {
+        // The usual case needs no lock.
         if len < self.free_bytes.load(Relaxed) {
             return true;
         }
@@ -270,7 +272,7 @@ impl<T: Handled> HandlerQueue<T> {
     }
 
     /// Queues a message, and returns whether the queue is now full, in which case peers must be asked to
-    /// pause sending. If the feed has ended, returns the message as the error.
+    /// pause sending. If the feed has ended, counts the message as finished, and returns it as the error.
     #[inline]
     pub(super) fn push(&self, message: QueuedMessage<T>) -> Result<bool, QueuedMessage<T>> {
         let mut state = lock(&self.state);
@@ -298,7 +300,7 @@ impl<T: Handled> HandlerQueue<T> {
 
     /// Moves up to `max_count` messages to the empty list `taken`, stopping before the bytes in flight would exceed
     /// [`PAUSE_BYTES`]. If nothing is in flight, one message is moved regardless of its size. If the queue is empty,
-    /// the next message wakes the feed.
+    /// the next message wakes the feed. If the queue becomes half free, the tasks that wait for capacity are woken.
     ///
     /// Returns the updated number of bytes in flight.
     pub(super) fn take(

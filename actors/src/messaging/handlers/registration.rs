@@ -178,6 +178,7 @@ impl HandlerRegistration {
             };
             let is_added = handlers.table.add(core, route);
             if !is_added {
+                // The pump already has this queue's feed, which ends only when the queue is closed.
                 queue.close();
             }
             pump
@@ -186,7 +187,8 @@ impl HandlerRegistration {
     }
 
     /// Creates a registration that passes messages of type `M` directly to the function `forward`, without a
-    /// queue.
+    /// queue. While `gate` is closed, senders are asked to pause. The caller's arbiter is assumed to run the actors to
+    /// which the function forwards.
     pub(crate) fn in_place<M: PeerMessage<Result = ()>>(
         subscription_id: u64,
         handler_number: u64,

@@ -101,7 +101,7 @@ impl RemoteTypes {
             schemas.clear();
         }
 
-        // An oversized schema cannot be parsed anyway, so do not store it.
+        // An oversized schema cannot be parsed anyway, so cache an empty one. Its entry still prevents another lookup.
         let schema = if schema.len() > MAX_SCHEMA { Bytes::new() } else { Bytes::copy_from_slice(schema) };
         schemas.insert(tagged_kind.into(), RemoteType { schema, last_comparison: None });
     }
@@ -121,7 +121,7 @@ impl RemoteTypes {
         }
 
         if !message.reliable {
-            // A slice would keep its whole packet in memory.
+            // The message is a slice of a datagram, and would keep that whole packet in memory.
             message.bytes = Bytes::copy_from_slice(&message.bytes);
         }
         self.held_bytes.update(|bytes| bytes + message.size());

@@ -31,6 +31,7 @@ pub(super) struct Shedding {
     pub(super) overload: Overload,
     /// The size of the requests that have expired in the actor's mailbox since the handler's last result.
     abandoned_bytes: usize,
+    /// The earliest time at which a stuck actor gets its next probe.
     next_probe: Option<Instant>,
 }
 
@@ -42,7 +43,8 @@ impl Shedding {
         is_healthy.then(|| last_late_deadline(now))
     }
 
-    /// Returns the time by which the handler must start a request, or `None` if the request must be dropped.
+    /// Returns the time by which the handler must start a request, or `None` if the request must be dropped. If the
+    /// actor is stuck, an admitted request is its probe, and the following requests are dropped until the next probe.
     pub(super) fn admit(&mut self, request: RequestTimes, now: Instant) -> Option<Instant> {
         let start_by = self.overload.start_by(request, WAIT_DIVISOR, now);
         if is_late(start_by, now) {
@@ -59,10 +61,12 @@ impl Shedding {
         Some(start_by)
     }
 
+    /// Records that a request of `len` bytes has expired, and may still be in the actor's mailbox.
     pub(super) fn note_cancelled(&mut self, len: usize) {
         self.abandoned_bytes = self.abandoned_bytes.saturating_add(len.max(MIN_BYTES_PER_REQUEST));
     }
 
+    /// Records that the handler has returned a result, and is therefore not stuck.
     #[inline]
     pub(super) fn note_result(&mut self) {
         self.abandoned_bytes = 0;

@@ -87,6 +87,7 @@ impl<T: Handled> Results<T> {
     #[cold]
     fn fail(&mut self, request: MessageContext, error: MailboxError) {
         if error == MailboxError::Timeout {
+            // The window has cancelled the request, which may still be in the actor's mailbox.
             self.shedding.note_cancelled(request.size());
             self.expire(request);
         } else if self.was_skipped_as_late(&request) {
@@ -108,7 +109,8 @@ impl<T: Handled> Results<T> {
         is_late(times.queued_at + max_wait, now())
     }
 
-    /// Drops a request. Its caller times out, because the wire has no refusal for an accepted request.
+    /// Drops an expired request, and records the expiry as a sign of overload. The caller times out, because the wire
+    /// has no refusal for an accepted request.
     pub(super) fn expire(&mut self, request: MessageContext) {
         if let Some(times) = request.times(&self.queue.core) {
             self.shedding.overload.note_expiry(times.timeout(), now());
@@ -154,7 +156,8 @@ impl<T: Handled> Results<T> {
         }
     }
 
-    /// Frees the slots of the responses that are on their way, or whose caller has stopped reading.
+    /// Recounts `held_slots`, if a check is due. A response holds no slot once it is in the send queue, or while its
+    /// caller has stopped reading. `waker` is woken for the next check.
     #[inline]
     pub(super) fn check_responses(&mut self, waker: &Waker) {
         if self.waiting.is_empty() {

@@ -106,6 +106,7 @@ where
     W: FnOnce(M, &HandlerSpan) -> T + 'static,
 {
     Box::new(move |route, core, incoming| {
+        // This fails if the handler does not accept the sender, usually because the sender's name is unknown.
         let Some(wrap) = prepare_wrap(incoming.from, incoming.deadline) else {
             return refuse_unserved(core, incoming);
         };
@@ -118,6 +119,7 @@ where
         }
         let is_request = incoming.answer.is_some();
         let Some(Accepted { arrival, nested }) = queue.accept(incoming.from, is_request) else {
+            // This node is leaving.
             return refuse(incoming.answer.take(), Receipt::Busy);
         };
 
@@ -126,6 +128,7 @@ where
             (wrap(msg, &span), span)
         });
         let Some((msg, span)) = decoded else {
+            // A leave waits until each accepted message has been reported as finished.
             queue.finish(1);
             return refuse(incoming.answer.take(), Receipt::Undecodable);
         };
@@ -138,6 +141,7 @@ where
                 }
                 Receipt::Taken
             }
+            // The handler has ended since its route was looked up.
             Err(QueuedMessage { msg, context, .. }) => {
                 // The message's `Drop` is application code, which may panic.
                 let _ = catch(|| drop(msg));
@@ -214,7 +218,10 @@ fn is_expired(incoming: &IncomingMessage<'_>) -> bool {
 /// Accepts a request that has expired, and drops it without a response. Its caller times out.
 fn drop_expired(core: &Core, incoming: &mut IncomingMessage<'_>) -> Receipt {
     core.counters.count_drop(DropReason::Expired);
-    refuse(incoming.answer.take(), Receipt::Taken)
+    if let Some(answer) = incoming.answer.take() {
+        answer.discard();
+    }
+    Receipt::Taken
 }
 
 /// Decodes a message and passes it to `handle`. If decoding fails or either step panics, counts and logs the message,

@@ -85,18 +85,16 @@ impl<T: Handled> SharedSlots<T> {
         }
     }
 
-    /// Cancels the requests that have expired. Returns the time of the next check.
+    /// Cancels the requests that have expired, and schedules the next check. Returns the time of that check.
     fn cancel_expired(&self) -> Option<Instant> {
         let now = now();
         let mut slots = self.lock();
 
         let mut cancelled_futures = Vec::new();
         let mut cancelled_bits = 0;
-        let mut next_deadline: Option<Instant> = None;
         for (index, slot) in slots.all.iter_mut().enumerate() {
-            let Some(deadline) = slot.pending_deadline() else { continue };
-            if !is_late(deadline, now) {
-                next_deadline = Some(next_deadline.map_or(deadline, |next| next.min(deadline)));
+            let is_expired = slot.pending_deadline().is_some_and(|deadline| is_late(deadline, now));
+            if !is_expired {
                 continue;
             }
 
@@ -108,7 +106,9 @@ impl<T: Handled> SharedSlots<T> {
             cancelled_bits |= 1 << index;
         }
 
-        let next_check = next_deadline.map(|deadline| deadline - TIMER_RESOLUTION);
+        // The timer may fire up to `TIMER_RESOLUTION` late, so it is set that much before the deadline. From that time
+        // on, `is_late` counts the request as expired.
+        let next_check = slots.earliest_deadline().map(|deadline| deadline - TIMER_RESOLUTION);
         slots.next_check = next_check;
         drop(slots);
 
@@ -132,6 +132,7 @@ impl<T: Handled> CallResults<T::Result> for SharedSlots<T> {
     fn end(&self, id: CallId, result: Option<T::Result>) {
         let mut slots = self.lock();
         let Some(slot) = slots.get_mut(id.slot) else { return };
+        // If the call has expired, its slot may already belong to a later call.
         let is_awaited = matches!(slot.state, SlotState::Called(number) if number == id.number);
         if !is_awaited {
             return;
@@ -139,7 +140,7 @@ impl<T: Handled> CallResults<T::Result> for SharedSlots<T> {
         slot.state = SlotState::Ended(result.ok_or(MailboxError::Closed));
         drop(slots);
 
-        self.woken.wake_from_actor(1 << id.slot);
+        self.woken.observe_actor_and_wake(1 << id.slot);
     }
 
     fn is_abandoned(&self) -> bool {
@@ -172,6 +173,11 @@ impl<T: Handled> Slots<T> {
     pub(super) fn is_any_in_use(&self) -> bool {
         self.all.iter().any(|slot| !matches!(slot.state, SlotState::Free))
     }
+
+    /// Returns the earliest deadline among the pending requests.
+    fn earliest_deadline(&self) -> Option<Instant> {
+        self.all.iter().filter_map(Slot::pending_deadline).min()
+    }
 }
 
 /// Storage for one message in flight. It is reused after the message has ended.
@@ -179,6 +185,7 @@ pub(super) struct Slot<T: Handled> {
     pub(super) state: SlotState<T::Result>,
     /// `None` if the handler takes batches.
     pub(super) request: Option<ActorRequest<T>>,
+    /// The message's deadline and response handle. A free slot may still hold the context of its last message.
     pub(super) context: Option<MessageContext>,
 }
 
@@ -281,7 +288,7 @@ impl Wake for SlotWaker {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        self.woken.wake_from_actor(self.bit);
+        self.woken.observe_actor_and_wake(self.bit);
     }
 }
 
@@ -289,6 +296,9 @@ impl Wake for SlotWaker {
 pub(super) type ActorThread = (ThreadId, Option<ArbiterHandle>);
 
 /// Records which slots have been woken, and wakes the task that polls them.
+///
+/// A `Recipient` reveals neither the thread of its actor nor a panic. Both are therefore observed when the actor wakes
+/// a slot, because that wakeup runs on the actor's thread.
 pub(super) struct WokenSlots {
     /// One bit for each slot.
     bits: AtomicU64,
@@ -330,9 +340,10 @@ impl WokenSlots {
         self.actor_thread.get()
     }
 
-    /// Records that the actor has ended the message in the slot with this `bit`. Must be called on the actor's thread.
+    /// Records the calling thread as the actor's thread, and whether it is panicking. Then wakes the slot with this
+    /// `bit`, whose message the actor has ended. Must be called on the actor's thread.
     #[inline]
-    fn wake_from_actor(&self, bit: u64) {
+    fn observe_actor_and_wake(&self, bit: u64) {
         self.actor_thread.get_or_init(current_actor_thread);
         if thread::panicking() {
             self.has_panicked.store(true, Relaxed);
@@ -340,6 +351,7 @@ impl WokenSlots {
         self.wake(bit);
     }
 
+    /// Marks the slots with these `bits` as woken, and wakes the task that polls them.
     #[inline]
     fn wake(&self, bits: u64) {
         if bits == 0 {

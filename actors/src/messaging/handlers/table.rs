@@ -49,7 +49,8 @@ pub(super) struct Routes {
     /// The name of each typed handler, keyed by the ID of its subscription.
     names: SortedMap<u64, HandlerName<'static>>,
     untyped: Vec<UntypedHandler>,
-    /// The total number of typed handlers that have been added since the node started.
+    /// The total number of typed handlers that have been added since the node started. A change of this number
+    /// invalidates the cached results of type checks.
     registrations: u64,
 }
 
@@ -127,6 +128,7 @@ impl Routes {
 
         let bytes = incoming.bytes.to_bytes();
         let can_pause = incoming.paused_kinds.is_some();
+        // The message counts as refused until a handler has queued it.
         let mut receipt = Receipt::Busy;
         for UntypedHandler { queue, .. } in &self.untyped {
             if !queue.is_open() {
@@ -221,8 +223,8 @@ impl FoundHandler<'_> {
         queue.map_or(0, |queue| queue.len())
     }
 
-    /// Records that the handler's thread gets a message of `len` bytes. `main_user` finds the thread that handles most
-    /// messages of a connection.
+    /// Reports a message of `len` bytes to `main_user`, which finds the thread that handles most messages of a
+    /// connection. If the actors behind a forwarding function have a backlog, reports that backlog instead.
     #[inline(always)]
     pub(crate) fn note_use(&self, main_user: &mut MainUser, len: usize) {
         if self.route.is_some_and(Route::is_behind) {
@@ -243,6 +245,7 @@ impl HandlerTable {
         ignore_poison(self.routes.write())
     }
 
+    /// Returns the memory limit that all handler queues share, and creates it on first use.
     pub(super) fn excess(&self, core: &Core) -> Arc<ExcessBytes> {
         let max_bytes = core.config.total_queue_bytes;
         self.excess.get_or_init(|| Arc::new(ExcessBytes::new(max_bytes))).clone()
@@ -318,8 +321,8 @@ impl HandlerTable {
         self.read().find(name).filter(|route| route.is_open()).cloned()
     }
 
-    /// Returns whether every handler registered under `name` has a queue that is at most half full. If this
-    /// returns false, `waker` is woken when a queue may have drained to half its capacity.
+    /// Returns whether the senders of `name` may resume: each queue is at most half full, and the handler's gate, if it
+    /// has one, is open. If this returns false, `waker` is woken when that may have changed.
     pub(crate) fn is_half_free(&self, name: HandlerName<'static>, waker: &Waker) -> bool {
         let routes = self.read();
         let gate = routes.find(name).and_then(|route| route.gate());
@@ -327,7 +330,8 @@ impl HandlerTable {
         is_gate_open && routes.queues(name).all(|queue| queue.is_half_free(waker))
     }
 
-    /// Returns a number that changes while the handlers for `name` that pause their senders make progress.
+    /// Returns a number that changes while the handlers for `name` make progress. Only the handlers whose queues are
+    /// more than half full count, because they keep the senders paused. `waker` is woken when such a queue has drained.
     pub(super) fn progress(&self, name: HandlerName<'static>, waker: &Waker) -> u64 {
         let routes = self.read();
         let full_queues = routes.queues(name).filter(|queue| !queue.is_half_free(waker));

@@ -151,6 +151,7 @@ struct AcceptedUpload {
 impl AcceptedUpload {
     /// Returns `None` if the node refuses the upload because it is leaving.
     fn new(core: &Arc<Core>, from: &NodeId) -> Option<Self> {
+        // `is_request` only limits the requests that a leaving node sends to itself. That limit is not for uploads.
         let is_request = false;
         core.accept_message(Some(from), is_request)?;
         Some(Self { core: core.clone() })

@@ -146,6 +146,7 @@ impl FeedWaker {
         let state = &mut *lock(&self.pump.state);
         state.woken.push(self.id);
 
+        // On the relay's thread, a sleeping pump is woken through the relay.
         if let Some((relay, relay_thread)) = &state.relay
             && state.pump.is_some()
             && *relay_thread == thread::id()

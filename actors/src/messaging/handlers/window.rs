@@ -134,7 +134,8 @@ impl<T: Handled> RequestWindow<T> {
     /// Frees the slots of the requests that have completed since the last call. Passes each such request to `select`,
     /// and returns the requests for which `select` is true.
     ///
-    /// `select` runs under a lock. The context of any other request stays in its slot, so it must not own anything.
+    /// `select` runs under a lock. It must be true if the request's context owns anything, because the context of an
+    /// unselected request stays in its slot until the slot is reused.
     pub(super) fn take_ended(
         &mut self,
         mut select: impl FnMut(&MessageContext, &Result<T::Result, MailboxError>) -> bool,

@@ -195,6 +195,7 @@ impl Peer {
     /// use the link instead.
     fn send_datagram(&self, message_type: Option<&MessageType>, bytes: &[u8]) -> Result<(), SendError> {
         if !self.uses_datagrams {
+            // No size fits, so that the caller falls back to the link.
             return Err(SendError::TooLarge { len: bytes.len(), max: 0 });
         }
 
@@ -357,13 +358,15 @@ impl Peer {
         let deadline = Instant::from_std(after(timeout));
 
         let try_queue = || {
-            // Once queued, even an expired request would have an unknown outcome.
+            // Once queued, even an expired request would have an unknown outcome. `Full` instead keeps it waiting until
+            // the timeout below ends the wait.
             if Instant::now() >= deadline {
                 return Err(SendError::Full);
             }
             self.queue_request::<M>(bytes.clone(), deadline, WhenFull::Wait)
         };
         let queuing = self.node.queue_in_turn(&self.id, self.handler(M::KIND), try_queue);
+        // `None` if the deadline has passed before the request could be queued.
         let response = match self.node.core.timers.timeout_at(deadline, queuing).await {
             Ok(Ok(response)) => Some(response),
             Ok(Err(error)) => {
@@ -384,7 +387,8 @@ impl Peer {
         })
     }
 
-    /// Queues an encoded request immediately, and returns a future for the response.
+    /// Queues an encoded request immediately, and returns a future for the response. If `bytes` is an encoding error,
+    /// that future reports the error.
     pub(crate) fn request<M: PeerMessage>(
         &self,
         bytes: Result<Bytes, SendError>,
@@ -485,7 +489,8 @@ impl Peer {
     ) -> Result<(), SendError> {
         let handler = self.handler(kind);
         // Handlers of untyped bytes get no span.
-        let trace = if find_type.is_some() { self.trace_context().map(Box::new) } else { None };
+        let is_typed = find_type.is_some();
+        let trace = if is_typed { self.trace_context().map(Box::new) } else { None };
         let lane = self.node.lane_for(&self.id, handler, lane, bytes.len())?;
 
         // Borrowing the cached link avoids changing its reference count.

@@ -55,7 +55,8 @@ impl Peer {
         body: impl Stream<Item = io::Result<Bytes>> + 'static,
     ) -> Result<M::Result, AskError> {
         let _delays_leave = self.node.transfers.begin(&self.node.core);
-        self.upload_to(0, head, body).await
+        let default_handler = 0;
+        self.upload_to(default_handler, head, body).await
     }
 
     /// Sends an upload to the peer's handler with the ID `number`.
@@ -111,6 +112,7 @@ async fn forward_body(
     pieces: mpsc::Sender<BodyPiece>,
     response: &mut oneshot::Receiver<UploadResult>,
 ) -> Option<UploadResult> {
+    // The rest of the body's current chunk. Each iteration either reads the next chunk, or passes on one piece of it.
     let mut unsent = Bytes::new();
     loop {
         if unsent.is_empty() {
@@ -135,6 +137,7 @@ async fn forward_body(
                 sent = pieces.send(BodyPiece::Bytes(piece)) => sent,
             };
             if sent.is_err() {
+                // The upload's task has stopped taking pieces, and its response tells why.
                 break;
             }
         }

@@ -228,14 +228,16 @@ impl AnswerBox {
         has_written
     }
 
-    /// Returns the number of bytes with which a response counts towards the limit of the send queue.
+    /// Returns the number of bytes with which a response counts towards the limit of the send queue. A short response
+    /// is free. No response costs more than the whole limit, so that each one fits into an empty queue.
     #[inline]
     fn cost(&self, answer: &QueuedAnswer) -> usize {
         let len = answer.bytes.len();
         if len <= MAX_SHORT_BYTES { 0 } else { len.min(self.core.config.peer_queue_bytes) }
     }
 
-    /// Moves waiting responses to the send queue after an acknowledgement.
+    /// Moves waiting responses to the send queue after an acknowledgement, and drops those that have expired. The
+    /// acknowledgement also shows that the peer is reading, so `unread_since` is reset.
     fn refill(&self, queue: &mut AnswerQueue) {
         while !queue.waiting.is_empty() {
             queue.unread_since = now();
@@ -328,6 +330,8 @@ impl AnswerSink for AnswerBox {
         ticket
     }
 
+    /// Also ends the waiting responses that have become useless. That needs no timer, because a handler keeps polling
+    /// the state of its waiting responses.
     fn state(&self, ticket: u64) -> ResponseState {
         let mut queue = self.lock();
         self.drop_expired(&mut queue);

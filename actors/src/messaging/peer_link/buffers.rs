@@ -109,6 +109,7 @@ impl WriteBuffer {
         let mut small_start = self.small_written;
 
         for (index, payload) in self.large.iter().enumerate() {
+            // The payload needs up to two slices: one for the small bytes before it, and its own.
             if count + 2 > MAX_WRITE_SLICES {
                 // The rest of `small` must wait too, because this payload comes before its end.
                 return count;
@@ -245,6 +246,7 @@ impl ReadBuffer {
         self.end += len;
         self.was_filled = self.end == self.buffer.len();
 
+        // Drop the bytes that belong to a frame that `skip_frame` has discarded.
         let discarded = self.discard_len.min(self.end - self.start);
         self.start += discarded;
         self.discard_len -= discarded;

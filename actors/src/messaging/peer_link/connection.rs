@@ -207,8 +207,8 @@ impl<E: LinkEnd> Connection<E> {
                 return Poll::Ready(Ok(Interruption::NeedsNode));
             }
 
-            // If more frames are waiting, yield, so that the handlers process these frames first. The first
-            // frames of each read are acknowledged before that, so that the peer does not sit idle.
+            // If more frames are waiting, yield, so that the handlers first process the frames so far. Directly after a
+            // read, yield only after the write below, because the peer would sit idle without an acknowledgement.
             let has_more_frames = !self.end.must_acknowledge() && self.input.has_frame()?;
             if has_more_frames && !has_read {
                 break;
@@ -352,12 +352,14 @@ fn handle_frames(input: &mut ReadBuffer, end: &mut impl LinkEnd) -> Result<bool,
             && let Some(bytes) = frames.peek()
         {
             if let Some(first_message) = MessageFrame::read(bytes) {
+                // This call advances `frames` itself.
                 end.on_messages(first_message?, frames)?;
                 continue;
             }
 
             match read(bytes) {
                 Ok(frame) => end.on_frame(frame)?,
+                // `read` knows only the frame types of version 1.
                 Err(WireError::Kind) => handle_extension_frame(bytes, end)?,
                 Err(error) => return Err(error.into()),
             }
@@ -366,6 +368,7 @@ fn handle_frames(input: &mut ReadBuffer, end: &mut impl LinkEnd) -> Result<bool,
         Ok(())
     })?;
 
+    // If the end does not want a long frame, it gets only the start of that frame, and the rest is never buffered.
     if let Some((frame_start, len)) = input.long_frame()?
         && !end.accepts_long_frame(&frame_start, len)?
     {

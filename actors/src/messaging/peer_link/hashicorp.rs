@@ -35,6 +35,8 @@ struct NextMessage {
 
 /// Sends queued messages to a peer until the link is idle. The first message is sent over `first_connection`, and
 /// each later message opens a new connection. Sets `established_at` to the time at which sending started.
+///
+/// Returns [`StreamError::Unserved`] when it closes the link deliberately.
 pub(super) async fn run(
     node: &LinkNode,
     link: &Arc<Link>,
@@ -74,7 +76,10 @@ pub(super) async fn run(
         stream.open(StreamKind::User).await?;
         stream.write(&[&encoded]).await?;
         stream.end().await?;
-        link.acknowledged(&node.core, message.lane, message.number + 1, &[])?;
+
+        // The peer sends no acknowledgement, so acknowledge the message on its behalf, without refusals.
+        let next_number = message.number + 1;
+        link.acknowledged(&node.core, message.lane, next_number, &[])?;
     }
 }
 

@@ -76,6 +76,7 @@ pub(super) async fn send(
         let Some(first) = first else { return Ok(()) };
         link.begin_bulk_batch(first.kind);
 
+        // Write the messages that are already queued, up to `MAX_UNACKED_BYTES`.
         let mut batch_len = 0;
         let mut batch_bytes = 0;
         let mut next = Some(first);
@@ -244,12 +245,13 @@ async fn receive_message(
     };
     let receipt = match handler_receipt {
         Some(receipt) => receipt,
+        // Only a broadcast has no message for a handler.
         None => deliver_broadcast(node, payload).await?,
     };
     node.core.counters.lanes[frame.lane as usize].received(1, frame.payload.len(), receipt);
 
-    // A newer connection may have replaced this connection in the meantime. The peer then resends the
-    // message there, and a duplicate broadcast is recognized by its ID.
+    // Check again, in order to fail if a newer connection has replaced this connection in the meantime. The peer then
+    // resends the message there, and a duplicate broadcast is recognized by its ID.
     let mut state = inbound.lock();
     state.check_number(connection, frame.lane, frame.number)?;
     state.receiver.settle(frame.lane, receipt);

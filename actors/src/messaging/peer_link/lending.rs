@@ -71,7 +71,8 @@ struct Loan<E> {
 }
 
 impl<E> Loan<E> {
-    /// Moves the connection to the node's thread, and returns where it was.
+    /// Moves the connection to the node's thread, and returns where it was. Any borrower ends at its next poll, because
+    /// its offer is no longer the latest.
     fn recall(&mut self) -> Place {
         self.offer_id += 1;
         let place = std::mem::replace(&mut self.place, Place::Home);
@@ -127,6 +128,7 @@ struct Lender<'a, E> {
 }
 
 impl<E: LinkEnd + Send + 'static> Lender<'_, E> {
+    /// Polls the connection unless it is lent, and then offers it to its main user, if it has one.
     fn poll(&mut self, cx: &mut Context<'_>, on_node: &impl Fn(&mut E)) -> Poll<Result<(), StreamError>> {
         let mut loan = ready!(poll_return(&self.loan, &mut self.check_timer, cx));
         let borrower_result = loan.end_if_accepted();
@@ -196,6 +198,8 @@ fn find_borrower(main_user: &mut MainUser, place: &Place) -> Option<(ThreadId, A
 }
 
 /// Returns the locked loan if the node's thread must poll the connection. Otherwise schedules the next check.
+///
+/// A lent connection passes a check only if the borrower has used it since the previous check.
 fn poll_return<'a, E>(
     loan: &'a Mutex<Loan<E>>,
     check_timer: &mut Option<Pin<Box<Sleep>>>,
@@ -245,12 +249,14 @@ struct Borrower<E> {
 }
 
 impl<E: LinkEnd> Borrower<E> {
+    /// Polls the connection, and records the new state of the loan. Returns `Ready` when the loan is over.
     fn poll(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut loan = lock(&self.loan);
         let Loan { connection: Some(connection), place, offer_id } = &mut *loan else {
             return Poll::Ready(());
         };
-        if *offer_id != self.offer_id {
+        let is_recalled = *offer_id != self.offer_id;
+        if is_recalled {
             return Poll::Ready(());
         }
 
@@ -269,7 +275,7 @@ impl<E: LinkEnd> Borrower<E> {
             *place = Place::Home;
             *offer_id += 1;
         } else if let Place::Lent { is_used, .. } = place {
-            // The loan continues, so the lender need not be woken.
+            // The loan continues, so the lender need not be woken. Its next check reads `is_used`.
             if !*is_used {
                 let active_thread = connection.end.with_main_user(MainUser::take_active);
                 *is_used = active_thread == Some(thread::id());

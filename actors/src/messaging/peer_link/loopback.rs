@@ -32,6 +32,8 @@ const MAX_MESSAGES_PER_TURN: usize = 64;
 
 /// Delivers the messages that this node has sent to itself, until the link is idle. `carrier` selects the
 /// main or the bulk queue. Sets `established_at` to the time at which delivery started.
+///
+/// Returns [`StreamError::Unserved`] when it closes the link deliberately.
 pub(super) async fn run(
     node: &LinkNode,
     link: &Arc<Link>,
@@ -50,7 +52,8 @@ pub(super) async fn run(
     loop {
         let next_purge = last_purge + KEEPALIVE_INTERVAL;
         let turn = poll_fn(|cx| loopback.poll_turn(cx.waker()));
-        if timeout_at(next_purge.into(), turn).await.is_ok() {
+        let has_had_work = timeout_at(next_purge.into(), turn).await.is_ok();
+        if has_had_work {
             last_busy = now();
             tokio::task::yield_now().await;
         }
@@ -59,9 +62,10 @@ pub(super) async fn run(
         if now.saturating_duration_since(last_purge) >= KEEPALIVE_INTERVAL {
             last_purge = now;
             link.purge(&node.core, now);
-            // The turn of the main connection has just renewed the pauses of the handlers that make progress.
+            // Only the main connection can tell which handlers are stuck, because its turn has just renewed the pauses
+            // of the handlers that make progress.
             if carrier == Carrier::Main {
-                link.end_pauses(&node.core, now);
+                link.fail_stuck_messages(&node.core, now);
             }
         }
 

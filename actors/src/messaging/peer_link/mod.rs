@@ -155,6 +155,7 @@ impl PeerLink {
         }
     }
 
+    /// Starts the timeout for reaching the peer, because messages are queued for a connection that is down.
     fn on_wanted(&self, carrier: Carrier) {
         let mut connection = self.connection(carrier);
         if connection.unreachable_since.is_none() && !self.link.is_up(carrier) {
@@ -162,6 +163,8 @@ impl PeerLink {
         }
     }
 
+    /// Stops that timeout, but only if the connection has made progress. A connection that is established again and
+    /// again without delivering anything must still time out.
     fn on_up(&self, carrier: Carrier) {
         let mut connection = self.connection(carrier);
         if connection.unreachable_since.is_some() && self.link.take_progress(carrier) {
@@ -169,7 +172,7 @@ impl PeerLink {
         }
     }
 
-    /// `established_at` is `None` if connecting has failed.
+    /// Schedules the next dial after a connection has ended. `established_at` is `None` if connecting has failed.
     fn on_ended(&self, carrier: Carrier, established_at: Option<Instant>) {
         if established_at.is_some() && carrier == Carrier::Main {
             self.report_down(Cause::LinkLost);
@@ -184,8 +187,8 @@ impl PeerLink {
         }
     }
 
-    /// Dials the peer if messages are queued and the backoff has expired. Also fails any messages that have
-    /// waited too long.
+    /// Runs after every wakeup. Closes the link if the peer is gone. Otherwise, fails the messages that have waited too
+    /// long, and dials the peer if messages are queued and the backoff has expired.
     fn on_timer(&self) {
         if let Some(cause) = self.link.gone() {
             self.close(cause);
@@ -263,6 +266,7 @@ impl PeerLink {
 
     fn set_timer(&self) {
         let due = if self.link.is_ended() {
+            // The actor needs one more turn, in which it stops.
             Some(now())
         } else {
             Carrier::ALL.into_iter().filter_map(|carrier| self.next_due(carrier)).min()

@@ -71,7 +71,7 @@ pub(crate) async fn run(node: Rc<LinkNode>, link: Arc<Link>, carrier: Carrier) {
 
     report_failure(&node.local.core, &error);
     if guard.established_at.is_some() && matches!(error, StreamError::Timeout) {
-        // The timeout has already delayed the next dial, so reset the backoff.
+        // The timeout has already delayed the next dial, so reset the backoff, which is what `Alive` does.
         let _ = link.inbox.push_unbounded(ToLink::Alive);
     }
     if let StreamError::Refused(refusal) = &error {
@@ -98,6 +98,8 @@ fn report_refusal(node: &LinkNode, link: &Link, remote: Option<SocketAddr>, refu
     node.core.link_event(&LinkEvent::Refused { peer: link.peer.clone(), remote, why: refusal.clone() });
 }
 
+/// Establishes the connection, and sends messages until it ends. Records the peer's address and the time of the
+/// handshake in `guard`. The link to this node itself and links to HashiCorp's memberlist have their own loops.
 async fn connect_and_transfer(
     node: &Rc<LinkNode>,
     link: &Arc<Link>,
@@ -110,7 +112,8 @@ async fn connect_and_transfer(
     }
 
     let _link_permit = node.capacity.outbound_permits.acquire().await.map_err(|_| StreamError::Unserved)?;
-    // Limit the number of concurrent dials when many links start together.
+    // Limit the number of concurrent dials when many links start together. This permit is released after the
+    // handshake, or earlier if the dial is slow.
     let mut dial_permit = Some(node.dial_permits.acquire().await.map_err(|_| StreamError::Unserved)?);
 
     let Some(member) = node.core.live_member(&link.peer) else { return Ok(()) };
@@ -136,7 +139,8 @@ async fn connect_and_transfer(
 
     if node.core.exchanges_clocks(&member) {
         let reading = read_clock(&mut stream).await?;
-        link.update_clock(reading, now(), None);
+        let round_trip = None;
+        link.update_clock(reading, now(), round_trip);
     }
 
     let established_at = now();

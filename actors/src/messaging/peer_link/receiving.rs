@@ -1,4 +1,7 @@
 //! The receiving end of a link's main connection. It delivers the peer's messages to handlers, and acknowledges them.
+//!
+//! Messages are delivered in *series*, which are runs of consecutive messages for one handler. The error
+//! [`StreamError::Unserved`] closes the connection deliberately.
 
 use std::sync::Arc;
 use std::task::Context;
@@ -112,6 +115,7 @@ impl LinkEnd for ReceivingEnd {
             Some(delivered)
         });
         let Some(DeliveredSeries { count, bytes, last_receipt }) = delivered else {
+            // The frame stays in the buffer, and is handled again after `register_pending`.
             self.missing_handler = MissingHandler::Unchecked(name.number);
             return Ok(());
         };
@@ -195,6 +199,7 @@ impl LinkEnd for ReceivingEnd {
         let is_at_link_limit = last_refused
             .is_some_and(|refused_at| now().saturating_duration_since(refused_at) <= KEEPALIVE_INTERVAL);
 
+        // This end waits one interval longer than the sending end, which gives up at `MAX_SILENCES`.
         if silences > MAX_SILENCES {
             return Err(StreamError::Timeout);
         }

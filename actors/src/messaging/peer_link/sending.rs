@@ -1,5 +1,13 @@
 //! The sending end of a link's main connection. It writes the queued messages, and reads their acknowledgements and
 //! responses.
+//!
+//! Three checks detect a peer that has stopped working. Each fails the connection with a timeout:
+//!
+//! - `watch_peer` detects a short silence while the link waits for the peer.
+//! - `on_silence` detects a long silence, even on an idle connection.
+//! - `after_frames` detects a peer that sends frames, but acknowledges nothing.
+//!
+//! The error [`StreamError::Unserved`] closes the connection deliberately.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -43,7 +51,7 @@ pub(super) struct SendingEnd {
     responses_ack: DelayedAck,
     pending_ping: Option<PendingPing>,
     last_ping_at: Option<Instant>,
-    /// The round-trip time that the last ping measured.
+    /// The round-trip time that the last ping measured, until the clock reading that follows the pong takes it.
     round_trip: Option<Duration>,
     /// The last time that the peer was seen to keep up with this node's messages. The peer keeps up if it
     /// sends an acknowledgement, or if it has no messages left to acknowledge.
@@ -82,6 +90,7 @@ impl SendingEnd {
         handshake_duration: Duration,
     ) -> Self {
         let is_resending = !link.is_acknowledged(Carrier::Main);
+        // The resent messages may have stalled the earlier connections only because the path is slow.
         let timeout_factor = if is_resending { link.stalls.timeout_factor() } else { 1 };
 
         Self {
@@ -181,6 +190,7 @@ impl LinkEnd for SendingEnd {
     fn accepts_long_frame(&self, frame: &Frame<'_>, len: usize) -> Result<bool, StreamError> {
         match frame {
             Frame::Ack { .. } if len <= MAX_WELCOME => Ok(true),
+            // A long response is read only if its request is still pending.
             Frame::Answer { lane, question: request_number, .. } => {
                 Ok(self.link.is_pending((*lane, *request_number)))
             }
@@ -226,6 +236,7 @@ impl LinkEnd for SendingEnd {
         }
 
         while let Poll::Ready(activity) = self.stall_watch.poll_check(cx) {
+            // `on_silence` purges a silent connection, and this purges a busy one.
             if self.purge_due <= now() {
                 self.purge(now());
             }
@@ -346,11 +357,12 @@ impl SendingEnd {
         })
     }
 
-    /// Removes expired requests, and fails the messages that flow control has held back for too long.
+    /// Removes expired requests, and fails the messages that flow control has held back for too long. Also renews
+    /// `kept_up_at` if the peer has nothing to acknowledge.
     fn purge(&mut self, now: Instant) {
         self.purge_due = now + KEEPALIVE_INTERVAL;
         self.link.purge(&self.core, now);
-        self.link.end_pauses(&self.core, now);
+        self.link.fail_stuck_messages(&self.core, now);
         if self.link.is_acknowledged(Carrier::Main) {
             self.kept_up_at = now;
         }

@@ -87,7 +87,7 @@ pub(crate) async fn serve(
 
     let is_encrypted = stream.key().is_some();
     let mut admission = admit(node, &hello, remote, is_encrypted).await;
-    // From now on, the stream counts towards the limit on links.
+    // An admitted stream counts towards the limit on links, and is refused after all if that limit is reached.
     if admission.is_ok() && !permit.promote(StreamUse::Linked) {
         *lock(&node.capacity.last_refused) = Some(now());
         admission = Err(Refusal::Crowded);
@@ -130,7 +130,7 @@ pub(crate) async fn serve(
     }
 }
 
-/// Decides whether to accept an incoming link connection.
+/// Decides whether to accept an incoming link connection. An accepted connection replaces the peer's previous one.
 async fn admit(
     node: &LinkNode,
     hello: &Hello,
@@ -194,7 +194,8 @@ fn find_sender(core: &Core, hello: &Hello) -> Option<Arc<Member>> {
     view.get(hello.from.name()).filter(|member| member.id == hello.from).cloned()
 }
 
-/// Makes the connection that `hello` opens the current one of its kind, and returns the response to `hello`.
+/// Makes the connection that `hello` opens the link's current main or bulk connection, and returns the response to
+/// `hello`. If the peer has started a new link, the responses that are queued for its old link are dropped.
 fn begin_connection(core: &Arc<Core>, inbound: &Inbound, hello: &Hello) -> Result<Welcome, Refusal> {
     let mut state = inbound.lock();
     let is_new_link = state.receiver.link() != hello.link;

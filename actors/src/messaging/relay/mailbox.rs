@@ -90,6 +90,8 @@ impl Default for SendStamp {
 pub(super) trait AnyMailbox {
     /// Returns the number of the oldest message that is not queued yet. Returns `None` if there is none, or if that
     /// message may be overtaken. Wakes the task when the result may have changed.
+    ///
+    /// This call also drives the mailbox: it polls the message that waits for capacity, and reads the next message.
     fn next_number(&mut self, cx: &mut Context<'_>) -> Option<u64>;
 
     /// Returns whether the oldest message waits for capacity in the send queue.
@@ -200,6 +202,7 @@ impl<M: Message + 'static, F: Forwarder<M>> AnyMailbox for Mailbox<M, F> {
                 if !self.poll_expired(newest.stamp.sent_at, timeout, cx) {
                     return;
                 }
+                // A one-way message stays buffered, however old it is.
                 if is_request {
                     self.forwarder.expired();
                     self.buffered.pop_back();

@@ -181,6 +181,7 @@ impl Relay {
         }
 
         let is_blocked = self.forward_up_to(latest, cx);
+        // Requests can expire only in a mailbox that cannot forward.
         for (_, mailbox) in &mut self.mailboxes {
             if is_blocked || mailbox.is_waiting() {
                 mailbox.drop_expired(cx);
@@ -201,7 +202,8 @@ impl Relay {
 
         let mut forwarded = 0;
         while let Some(Reverse(OldestMessage { number, mailbox_index })) = self.oldest_messages.pop() {
-            if number > latest || forwarded == MAX_MESSAGES_PER_POLL {
+            let is_for_next_poll = number > latest || forwarded == MAX_MESSAGES_PER_POLL;
+            if is_for_next_poll {
                 cx.waker().wake_by_ref();
                 break;
             }
@@ -260,6 +262,7 @@ impl Relay {
         for (key, _) in self.mailboxes.extract_if(.., |(_, mailbox)| mailbox.is_finished()) {
             handle.recipients.remove(&key);
         }
+        // Unlike `self.mailboxes`, this table includes the mailboxes whose `Add` command is still queued.
         if !handle.recipients.is_empty() {
             return Poll::Pending;
         }

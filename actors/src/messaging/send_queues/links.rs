@@ -43,6 +43,7 @@ struct Registry {
 }
 
 impl Registry {
+    /// Removes all links, and marks them as unregistered, so that handles stop using their cached links.
     fn take_all(&mut self) -> SortedMap<NodeId, Arc<Link>> {
         self.recent = Default::default();
         for link in self.links.values() {
@@ -147,6 +148,7 @@ impl Links {
     /// Updates the links to all instances of the node `name`. The link to the instance `alive` reconnects, and the
     /// other links end with `cause`.
     fn update_instances(&self, name: &str, alive: Option<&NodeId>, cause: Cause) {
+        // IDs are ordered by name first, so the instances of one name are adjacent.
         let lowest_id = NodeId::new(name, 0);
         let registry = self.lock();
         let instances = registry.links.iter_from(&lowest_id).take_while(|(id, _)| id.name() == name);
@@ -174,6 +176,7 @@ impl Links {
         for link in &links {
             let _ = tokio::time::timeout_at(deadline.into(), wait_until_empty(link)).await;
         }
+        // The wait was not cancelled, so disarm the guard.
         std::mem::forget(undo_if_cancelled);
 
         // A queue also empties when its messages fail, for example because the peer is declared dead.

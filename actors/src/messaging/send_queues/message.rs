@@ -170,6 +170,7 @@ pub(super) fn result_for_sender(outcome: DeliveryOutcome) -> Result<(), NotSent>
 pub(crate) fn assumed_welcome(hello: &Hello, config: &Config) -> Welcome {
     let lanes = hello.lanes.iter().map(|sent| {
         let has_messages_in_flight = sent.first != sent.next;
+        // `None` means that the peer does not know which messages it has received.
         let next = if has_messages_in_flight { None } else { Some(sent.next) };
         ReceivedRange { next, refused: Vec::new() }
     });

@@ -67,7 +67,8 @@ impl WhenFull {
 
         let divisor = if usage.of_handler == 0 { FIRST_MESSAGE_DIVISOR } else { SHARE_DIVISOR };
         let handler_share = free / divisor;
-        // A KIND with many handlers must leave a part of the reserve to other KINDs.
+        // A KIND with many handlers must leave a part of the reserve to other KINDs. So it may use only as much of the
+        // reserve as is still free.
         usage.of_handler + growth <= handler_share && usage.of_kind + growth <= common_part + free
     }
 }

@@ -29,7 +29,8 @@ impl Stalls {
         2_u32.saturating_pow(self.without_progress.load(Relaxed))
     }
 
-    /// Records that the main connection has stalled.
+    /// Records that the main connection has stalled, and notifies the bulk connection. `has_progressed` is false if the
+    /// main connection was resending messages, and none of them was acknowledged.
     pub(crate) fn record(&self, has_progressed: bool) {
         let count = if has_progressed { 0 } else { self.without_progress.load(Relaxed).saturating_add(1) };
         self.without_progress.store(count, Relaxed);

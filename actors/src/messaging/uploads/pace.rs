@@ -32,7 +32,8 @@ impl UploadPace {
             self.bytes_in_burst = 0;
             let previous_count = self.small_messages;
             self.small_messages = core.counters.non_bulk_messages();
-            if self.small_messages != previous_count {
+            let has_small_traffic = self.small_messages != previous_count;
+            if has_small_traffic {
                 sleep(THROTTLE_DELAY).await;
                 return;
             }

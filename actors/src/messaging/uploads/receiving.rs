@@ -116,6 +116,7 @@ async fn accept(
     if node.core.view.borrow().local().id != recipient {
         return Ok(Err(Receipt::NotMe));
     }
+    // An upload's handler needs to know the sender, so no handler accepts an unverified one.
     if !is_verified {
         return Ok(Err(Receipt::NoHandler));
     }
@@ -156,6 +157,7 @@ async fn receive_until_answered(
                 if core.live_member(&upload.sender).is_none() {
                     return Err(StreamError::Timeout);
                 }
+                // An empty frame is the keepalive.
                 stream.write(&[]).await?;
                 keepalive.as_mut().reset(Instant::now() + KEEPALIVE_INTERVAL);
             }
@@ -165,6 +167,7 @@ async fn receive_until_answered(
                 let piece = stream.rest_of_frame(first_byte, MAX_PIECE_SIZE, deadline).await?;
 
                 let len = piece.len();
+                // An empty frame ends the body.
                 has_ended = len == 0;
                 slot.send(if has_ended { BodyPiece::End } else { BodyPiece::Bytes(piece) });
                 pace.step(core, len).await;

@@ -107,6 +107,7 @@ async fn transfer(
         Err(error) => return Ok(Err(AskError::Send(error))),
     };
 
+    // Until its receipt, an upload counts against the peer's `max_streams_per_source`, so few may connect at a time.
     let handshake_permit = link.upload_handshakes.acquire().await;
     let connection = dial(&node.local, member.addr, node.core.config.tcp_timeout).await?;
     let mut stream = FramedStream::new(&node.local, connection);
@@ -124,6 +125,7 @@ async fn transfer(
     }
 
     let response = send_body(&node.core, &mut stream, pieces).await?;
+    // The response is never empty, because an empty frame is a keepalive.
     let kind = AnswerKind::of(response[0]).ok_or(WireError::Kind)?;
     let payload = response.slice(ANSWER_KIND_LEN..);
     let result = answers::decode(kind, payload.into());
@@ -170,6 +172,9 @@ fn never_sent(cause: Cause) -> AskError {
 
 /// Sends an upload's body piece by piece until the handler's response arrives. The response may arrive before
 /// the whole body has been sent.
+///
+/// Each iteration does one of three things: it reads a frame from the peer, continues to write the current piece, or
+/// takes the next piece. It fails if none of them happens for [`IDLE_TIMEOUT`].
 async fn send_body(
     core: &Core,
     stream: &mut FramedStream<'_>,
@@ -178,6 +183,7 @@ async fn send_body(
     stream.timeout = IDLE_TIMEOUT;
     let max_response_len = ANSWER_KIND_LEN + core.config.max_message_size;
     let mut pace = UploadPace::default();
+    // Once this is false, the loop only waits for the response.
     let mut wants_pieces = true;
     // The rest of the current frame. Keepalives must be read while that frame waits for the handler.
     let mut unsent = None;
@@ -210,6 +216,7 @@ async fn send_body(
                     pace.step(core, bytes.len()).await;
                     unsent = Some(stream.encode(&bytes));
                 }
+                // An empty frame is the end marker.
                 Some(BodyPiece::End) => unsent = Some(stream.encode(&[])),
                 // Without an end marker, the peer knows that the body is incomplete.
                 None => wants_pieces = false,

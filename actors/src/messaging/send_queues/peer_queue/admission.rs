@@ -46,6 +46,7 @@ impl Link {
         };
         pushed.map_err(|(SendBufferFull, outbound)| (SendError::Full, outbound.report))?;
         state.shares.add(handler, len, when_full);
+        // The connection may be lent to the thread that queues most of the messages.
         state.main_user.note(Some(thread::id()), len, Arbiter::try_current);
 
         self.wake_connection(state, lane.carrier());
@@ -135,7 +136,8 @@ impl LinkState {
         self.open_requests() >= WhenFull::Wait.common_part(core.config.peer_queue_depth)
     }
 
-    /// Returns whether another request may wait for its response. `queued` counts the messages in the queue.
+    /// Returns whether another request may wait for its response. `queued` counts the messages in the queue. Near the
+    /// limit, this first removes the requests whose callers have stopped waiting.
     fn fits_request(
         &mut self,
         limit: usize,
@@ -147,9 +149,9 @@ impl LinkState {
             return true;
         }
 
-        // Requests whose callers have stopped waiting do not count.
         self.requests.retain(|request| !request.reply.is_closed());
 
+        // The usage of the handler and of its KIND consists of their queued messages and their sent requests.
         let mut usage = Usage { total: self.open_requests(), ..queued };
         for request in self.requests.values().filter(|request| request.handler.kind == handler.kind) {
             usage.of_kind += 1;

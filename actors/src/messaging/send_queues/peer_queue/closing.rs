@@ -34,11 +34,13 @@ impl Link {
     /// unknown without this wait.
     pub(crate) fn close_after_leave(&self, core: &Core) -> Option<Instant> {
         let may_still_acknowledge = self.gone() == Some(Cause::PeerLeft) && core.config.wire.has_links();
-        if !may_still_acknowledge || core.live_member(&self.peer).is_some() {
+        let is_member_again = || core.live_member(&self.peer).is_some();
+        if !may_still_acknowledge || is_member_again() {
             return None;
         }
 
         let mut state = self.lock();
+        // The first call starts the wait. While `closing_until` is set, the link neither accepts nor writes messages.
         let deadline = *state.closing_until.get_or_insert_with(|| now() + core.config.probe_timeout);
         if now() >= deadline {
             return None;

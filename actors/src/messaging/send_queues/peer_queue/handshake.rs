@@ -14,7 +14,7 @@ use crate::runtime::Core;
 
 impl Link {
     /// Builds the hello, the handshake message that opens the next connection. It states which messages this
-    /// node has sent and which responses it has received.
+    /// node has sent and which responses it has received. Each call assigns a new connection number.
     pub(crate) fn hello(&self, carrier: Carrier, core: &Core) -> Hello {
         let from = core.view.borrow().local().id.clone();
         let mut state = self.lock();
@@ -51,6 +51,7 @@ impl Link {
             })?;
 
             if carrier == Carrier::Main {
+                // A pause applies only to the main connection on which it has arrived.
                 state.resume_all();
                 state.status.active_since = Some(now);
                 state.status.remote = Some(remote);

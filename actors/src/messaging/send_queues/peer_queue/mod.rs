@@ -331,7 +331,7 @@ impl Link {
         LinkStatus { queued, queued_bytes, ..state.status.clone() }
     }
 
-    /// Records that a connection has ended.
+    /// Records that a connection has ended. The end of the main connection also ends all pauses.
     pub(crate) fn record_connection_end(&self, carrier: Carrier) {
         let mut state = self.lock();
         let connection = &mut state.connections[carrier as usize];
@@ -350,6 +350,9 @@ impl Link {
 
     /// Passes queued messages to `write` until it returns false. If the queue was empty, `waker` is woken
     /// when a message is queued. Returns whether the connection is [idle](Self::is_idle).
+    ///
+    /// A written request starts to wait for its response. A link that is closing or has ended writes nothing, and
+    /// counts as idle.
     pub(crate) fn write_queued(
         &self,
         carrier: Carrier,
@@ -395,7 +398,8 @@ impl Link {
         false
     }
 
-    /// Must be called before the bulk connection writes a batch of messages that begins with `first`.
+    /// Must be called before the bulk connection writes a batch of messages that begins with `first`. Starts a new
+    /// record of resumes, and makes the main connection watch the peer during the transfer.
     pub(crate) fn begin_bulk_batch(&self, first: MessageKind) {
         let mut state = self.lock();
         state.recent_resumes = RecentResumes::Kinds(Vec::new());

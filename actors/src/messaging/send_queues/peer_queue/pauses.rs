@@ -31,7 +31,8 @@ pub(super) struct Pause {
     renewed_at: Instant,
 }
 
-/// The kinds that have been resumed since the bulk connection began to write its latest batch of messages.
+/// The kinds that have been resumed since the bulk connection began to write its latest batch of messages. A pause for
+/// such a kind may be outdated when it arrives over the bulk connection; see [`Link::pause_unless_resumed`].
 pub(super) enum RecentResumes {
     Kinds(Vec<Box<str>>),
     /// All kinds have been resumed, or too many to list.
@@ -154,7 +155,8 @@ impl Link {
         state.wake_all_tasks();
     }
 
-    /// Records that a request to `handler` has timed out.
+    /// Records that a request to `handler` has timed out. If the handler is paused, that is a sign of overload, on
+    /// which [`shed_paused`](Self::shed_paused) acts.
     pub(crate) fn note_timeout(&self, handler: HandlerName<'static>, timeout: Duration) {
         let mut state = self.lock();
         if state.is_paused(MessageKind::Tell(handler)) {
@@ -171,6 +173,8 @@ impl Link {
             let entry = state.overloads.iter_mut().find(|(overloaded, _)| **overloaded == handler);
             let Some((_, overload)) = entry else { return };
 
+            // `should_shed` also records what it finds: each late request is a further sign of overload, and each other
+            // request remains as a backlog.
             let mut has_backlog = false;
             let should_shed = |_lane, outbound: &OutboundMessage| {
                 let Some(times) = self.paused_request_times(outbound, handler, now) else { return false };
@@ -208,8 +212,9 @@ impl Link {
         Some(RequestTimes { queued_at: now - time_paused, deadline })
     }
 
-    /// Fails the messages that have waited for `link_window` while their handler made no progress.
-    pub(crate) fn end_pauses(&self, core: &Core, now: Instant) {
+    /// Fails the paused messages that have waited for `link_window` while their handler made no progress. The pauses
+    /// themselves remain. Also forgets the overloads that are over.
+    pub(crate) fn fail_stuck_messages(&self, core: &Core, now: Instant) {
         let window = core.config.link_window;
         self.update(core, |state, ended| {
             state.overloads.retain(|_, overload| overload.is_active(now));

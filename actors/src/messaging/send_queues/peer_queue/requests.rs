@@ -75,6 +75,7 @@ impl Link {
         kind: AnswerKind,
         payload: impl FnOnce() -> MessageBytes,
     ) {
+        // Senders wait only at the limit, so check it before the removal lowers the count.
         let may_have_waiters = state.is_at_request_limit(core);
         let request = state.requests.remove(request_id);
         drop(state);

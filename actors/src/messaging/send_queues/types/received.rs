@@ -153,11 +153,12 @@ impl ReceivedTypes {
         if self.last_compatible.get() == Some(handler) {
             return true;
         }
-        self.fit_another_handler(core, logged, (sender, name), served, is_request)
+        self.accepts_other_handler(core, logged, (sender, name), served, is_request)
     }
 
-    /// The slow path of [`accepts`](Self::accepts), for a handler that is not `last_compatible`.
-    fn fit_another_handler(
+    /// The slow path of [`accepts`](Self::accepts), for a handler that is not `last_compatible`. Caches a successful
+    /// check, and records a refusal.
+    fn accepts_other_handler(
         &self,
         core: &Core,
         logged: &LoggedMismatches,
@@ -204,6 +205,7 @@ impl ReceivedTypes {
     ) -> Compatibility {
         let mut name_buffer: NameRoom = [0; MAX_KIND];
         let mut handlers = self.handlers.borrow_mut();
+        // The numbered handlers without a schema of their own share the entry of `OTHER_HANDLERS`.
         let has_own_entry = name.number == 0 || handlers.contains_key(name.write(&mut name_buffer));
         let entry_name = if has_own_entry { name } else { HandlerName { number: OTHER_HANDLERS, ..name } };
         let wire_name = entry_name.write(&mut name_buffer);

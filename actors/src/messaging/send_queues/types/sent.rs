@@ -83,6 +83,8 @@ impl SentTypes {
     ) {
         self.last = Some(key);
 
+        // The schemas of one connection are limited in number. So addresses, which are often short-lived, share one
+        // entry with the numbered handlers that are first used near that limit.
         let is_beyond_limit = self.described.len() >= MAX_SEPARATE_HANDLERS
             && handler.number > 0
             && !self.handler_indices.contains_key(&handler);
@@ -91,13 +93,12 @@ impl SentTypes {
             key.handler_number = OTHER_HANDLERS;
         }
 
-        if let Some(described) = self.described.get(&key)
-            && self.current_types[described.handler_index] == key
-        {
+        if self.is_current_type(key) {
             return;
         }
         let Some(message_type) = find_type() else { return };
         if !self.try_reserve(key, &message_type) {
+            // The message is sent without its schema.
             return;
         }
 
@@ -113,6 +114,12 @@ impl SentTypes {
         let mut name_buffer = [0; MAX_KIND];
         let name = handler.write(&mut name_buffer);
         send(TypeFrame::Sent(name, message_type.description()));
+    }
+
+    /// Returns whether the latest schema that was sent for the handler of `key` is that of its type.
+    #[inline]
+    fn is_current_type(&self, key: TypeKey) -> bool {
+        self.described.get(&key).is_some_and(|described| self.current_types[described.handler_index] == key)
     }
 
     /// Reserves capacity for sending a type's schema on this connection. Returns false if the connection has
