@@ -179,7 +179,9 @@ impl UserDatagrams {
         max_size: usize,
     ) -> Result<(), SendError> {
         let needed_size = self.header_len(to) + part_len(0, bytes.len());
-        self.push(to, "", bytes, needed_size.clamp(usual_size, max_size))
+        let packet_size = needed_size.clamp(usual_size, max_size);
+        // An untyped message has an empty KIND.
+        self.push(to, "", bytes, packet_size)
     }
 
     /// Takes up to `max_packets` packets, all for the same node. Nodes are served round-robin.
@@ -261,7 +263,8 @@ impl UserDatagrams {
         self.lock().nodes.values().map(|node| node.message_count).sum()
     }
 
-    /// Returns whether a packet is ready to send. If not, `waker` is woken when a packet is queued.
+    /// Ends the pauses that have expired by `now`, and returns whether a packet is ready to send. If not, `waker` is
+    /// woken when a packet is queued.
     pub(crate) fn is_ready(&self, now: Instant, waker: &Waker) -> bool {
         let mut queue = self.lock();
         queue.end_expired_pauses(now);
@@ -316,6 +319,7 @@ impl DatagramQueue {
             }
         }
 
+        // Otherwise it starts a new packet, into which it fits, as the caller has checked.
         let buffer = self.spare_buffers.pop().unwrap_or_default();
         let mut parts = Bundler::reuse(buffer);
         parts.push(kind, bytes, capacity);

@@ -57,6 +57,7 @@ impl DeliveryReport {
         if matches!(self, Self::Part(_)) { 0 } else { len }
     }
 
+    /// Returns whether this is a request that has not been written yet, and therefore still has its reply channel.
     pub(crate) fn is_unsent_request(&self) -> bool {
         matches!(self, Self::Ask(Some(_)))
     }
@@ -83,8 +84,8 @@ pub(crate) struct QueuedBroadcast {
 }
 
 impl QueuedBroadcast {
-    /// Reports a broadcast's outcome to the local caller that created it. Does nothing if the broadcast
-    /// originated on another node.
+    /// Reports a broadcast's outcome to the local caller that created it. `queued` is `None` if the broadcast
+    /// originated on another node, and therefore has no such caller.
     pub(crate) fn ended(queued: Option<Self>, outcome: BroadcastOutcome) {
         let Some(queued) = queued else { return };
         let result = match outcome {
@@ -210,6 +211,7 @@ pub(crate) struct FanoutPart {
 }
 
 impl FanoutPart {
+    /// Sets the outcome, which the drop at the end of this call then records.
     fn end(mut self, outcome: Result<(), NotSent>) {
         self.outcome = outcome;
     }

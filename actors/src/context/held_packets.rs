@@ -32,7 +32,7 @@ pub(crate) struct HeldPackets {
 
 impl HeldPackets {
     /// Returns whether the socket is believed to be writable. If not, the task is woken when the socket
-    /// becomes writable.
+    /// becomes writable. The task is also woken when the socket next blocks, so that it can start waiting for it.
     pub(crate) fn poll_writable(&mut self, endpoint: &dyn Endpoint, cx: &mut Context<'_>) -> bool {
         if self.is_blocked {
             self.is_blocked = endpoint.poll_writable(cx).is_pending();

@@ -58,6 +58,7 @@ struct CachedCodec {
 }
 
 impl NodeLocal {
+    /// Creates the state, and sets [`NodeShared::max_broadcast`], which depends on the overhead of `codec`.
     pub(crate) fn new(
         shared: Arc<NodeShared>,
         codec: PacketCodec,
@@ -70,6 +71,7 @@ impl NodeLocal {
         let gossip = Gossip::new(&shared.core.config, codec.overhead(), hash_key, now());
         shared.max_broadcast.store(gossip.max_len(), Relaxed);
 
+        // The remaining frame is `spare_body`.
         let stream_memory_kib = (STREAM_MEMORY_FRAMES - 1) * max_frame_kib(&shared.core);
         Self {
             codec: RefCell::new(CachedCodec { codec, revision: shared.credentials.revision() }),

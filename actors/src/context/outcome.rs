@@ -81,6 +81,7 @@ fn release(cell: Arc<OutcomeCell>) {
     }
     // The other end's last use of the cell must precede its reuse.
     fence(Acquire);
+    // The cell of a failed message cannot be reused, because its `failure` can be set only once.
     if !cell.is_delivered.load(Relaxed) {
         return;
     }
@@ -147,6 +148,7 @@ impl OutcomeReceiver {
             return Poll::Ready(outcome);
         }
 
+        // Read again after registering, because the outcome may have arrived in between.
         cell.waker.register(cx.waker());
         let Some(outcome) = cell.read() else { return Poll::Pending };
         // The sender may have missed the waker, which must not stay in a spare cell.

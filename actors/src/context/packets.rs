@@ -67,6 +67,7 @@ impl NodeLocal {
 
         let mut gossip = self.gossip.borrow_mut();
         let had_gossip = !gossip.is_empty();
+        // The limit matters only for gossip, so it is not computed without any.
         let retransmit_limit = if had_gossip { self.core.retransmit_limit() } else { 0 };
         let on_removed = |ticket, outcome| QueuedBroadcast::sent(&self.core.counters, ticket, outcome);
         match gossip.packet_with(messages, piggyback, retransmit_limit, on_removed) {
@@ -187,7 +188,8 @@ impl NodeLocal {
     }
 
     /// Writes consecutive encoded packets to the socket, and returns how many were sent. Each packet is
-    /// `packet_len` bytes long, but the last may be shorter.
+    /// `packet_len` bytes long, but the last may be shorter. If the socket would block, marks it as blocked, so that
+    /// Transport waits for it.
     pub(crate) fn write_packets(&self, to: SocketAddr, bytes: &[u8], packet_len: usize) -> io::Result<usize> {
         let mut sent = self.endpoint.try_send_many(bytes, packet_len, to);
         if sent.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionReset) {

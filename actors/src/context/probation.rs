@@ -10,7 +10,7 @@ use memberlist_protocol::wire::message::Dead;
 use super::NodeShared;
 use crate::runtime::{LogLine, log, logs, now};
 
-/// Number of probe intervals for which a peer's report stays valid.
+/// The time for which a peer's report stays valid, as a multiple of `Config::suspicion_base`.
 const VALID_INTERVALS: u32 = 5;
 
 /// A peer's report that this node is on probation.

@@ -35,7 +35,7 @@ impl NodeLocal {
             return false;
         }
 
-        // Several members can be listed at one address. Prefer one that is still present.
+        // Several members can be listed at one address. Prefer one that is still present, for which the key is `true`.
         let members = view.all().filter(|member| member.addr == addr);
         match members.max_by_key(|member| member.state.is_present()) {
             Some(member) => wire.has_version_4(member.versions),

@@ -133,6 +133,7 @@ impl NodeShared {
     pub(crate) async fn ping(&self, name: &str, addr: SocketAddr) -> Result<Duration, AskError> {
         let addr = canonical(addr);
         check_name(name).map_err(AskError::Target)?;
+        // Passing `addr` as the local address too means that a loopback target is always allowed.
         check_addr(addr, addr).map_err(AskError::Target)?;
         if !self.core.config.allows(addr.ip()) {
             return Err(AskError::Send(SendError::NotAllowed(addr)));
@@ -164,6 +165,7 @@ impl NodeShared {
     /// path can carry a datagram of this size.
     pub(crate) fn longest_datagram(&self) -> usize {
         let config = &self.core.config;
+        // `max_broadcast` is the room in a usual packet. The largest packet adds the difference of their sizes.
         self.max_broadcast.load(Relaxed) + config.udp_buffer_size - config.packet_size()
     }
 

@@ -19,7 +19,7 @@ use super::{Addressed, Mailboxes, RelayHeader};
 /// The component that asked the application whether to admit a node. The application's decision is sent back
 /// to this component.
 pub(crate) enum AdmissionOrigin {
-    /// The `NodeState` actor asked whether to admit the new member with this name.
+    /// The `NodeState` actor asked whether to admit the new member with this name. `number` identifies its request.
     State { name: Name, number: u64 },
     /// The request came from a task that handles a push/pull stream. The decision is sent through the reply
     /// channel.

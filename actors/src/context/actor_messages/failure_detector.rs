@@ -49,8 +49,8 @@ messages! {
     /// Reports that a peer has asked this node to ping a third node on the peer's behalf. Sent by
     /// `Transport`.
     "indirect_ping" IndirectPing(Box<(IndirectPing, SocketAddr)>),
-    /// Delivers the ack of a ping. `by` identifies the node instance that encrypted the ack, if known. Sent
-    /// by `Transport`.
+    /// Delivers the ack of a ping. `by` identifies the node instance that encrypted the ack, and is
+    /// [`NodeId::ANY_RUN`] for an unencrypted ack. Sent by `Transport`.
     "ack" Ack { seq: u32, payload: Sparse<Bytes>, digest: Option<u32>, by: u64 },
     /// Reports that a peer pinged a member on this node's behalf and received no ack. Sent by `Transport`.
     "nack" Nack(Nack),

@@ -54,7 +54,8 @@ messages! {
     /// Merges the membership state of a joining node after that node has confirmed the join. Sent by the task
     /// that serves the incoming stream.
     "welcome" MergeJoiner { peer: Box<State>, admitted: bool },
-    /// Delivers the application's decision on whether to admit a new member. Sent by `Delegates`.
+    /// Delivers the application's decision on whether to admit a new member. `newcomer` holds the member's name and
+    /// the number of the request. Sent by `Delegates`.
     "admitted" Admitted { newcomer: Box<(Name, u64)>, verdict: Result<(), String> },
     /// Changes this node's tags, metadata or address. Sent by the `Cluster` handle, or by the task that
     /// watches for address changes.

@@ -95,10 +95,10 @@ impl PacketStreams {
     }
 
     /// Records whether a ping over UDP was answered. Returns `true` if the node has just fallen back to
-    /// streams, or has just returned to UDP.
+    /// streams, or has just returned to UDP. The peers of all streams are then notified of the switch.
     ///
-    /// Failures within most of a `probe_interval` count as one, because a single member without UDP can cause
-    /// several before another member's ack arrives.
+    /// Failures within three quarters of a `probe_interval` count as one, because a single member without UDP can cause
+    /// several before another member's ack arrives. A TCP-only node counts none, because it uses streams anyway.
     pub(crate) fn note_udp(&mut self, is_answered: bool, probe_interval: Duration, now: Instant) -> bool {
         let had_fallen_back = self.has_fallen_back();
         if is_answered || self.is_tcp_only {
@@ -145,7 +145,8 @@ impl PacketStreams {
         Some(stream)
     }
 
-    /// Creates a stream for Transport to dial. Returns `None` if too many streams are open.
+    /// Creates a stream for Transport to dial. Near the limit, first closes the least recently used stream. Returns
+    /// `None` if too many streams are open, because a closed stream still counts until its task has ended.
     fn dial(&mut self, addr: SocketAddr, purpose: Purpose) -> Option<Rc<PacketStream>> {
         // One reference is the table's own.
         let dialled_count = Rc::strong_count(&self.dial_token) - 1;
@@ -224,6 +225,7 @@ impl PacketStreams {
         let key = (member.addr, Purpose::Watch);
         if let Some(stream) = self.current.get(&key).cloned() {
             if stream.is_with(&member.id) {
+                // The stream works, so it may be replaced immediately when it ends.
                 watch.backoff = None;
                 watch.next_dial = now;
             } else if stream.remote().is_some() && now >= watch.next_dial {

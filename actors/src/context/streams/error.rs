@@ -26,6 +26,7 @@ pub(crate) enum StreamError {
     Refused(Refusal),
     #[error("{0}")]
     Tls(Box<TlsFault>),
+    /// This node has closed the stream deliberately, for example because it is idle. This is not counted as a failure.
     #[error("node is busy or stopping")]
     Unserved,
     #[error("{0}")]

@@ -67,6 +67,7 @@ fn report_tls_fault(core: &Core, fault: &TlsFault) {
     let peer_addr = fault.peer;
     let host = Subject::Host(peer_addr.ip());
     let line = line.of(host.clone());
+    // A truncated stream only means that the peer has closed the connection abruptly, so it causes no warning.
     if fault.kind == TlsFaultKind::Truncated {
         log!(core, line, debug, with = %peer_addr, member = core.logs.member(&host), "stream closed: {fault}");
     } else {

@@ -3,6 +3,9 @@
 //!
 //! A body travels either as it is, or as a series of separately compressed *blocks*. A flag in the frame's length
 //! prefix says which.
+//!
+//! Each reservation comes from two budgets: first that of the peer's address, and then the one that all streams share.
+//! A stream keeps its reservations until it reads the next frame, or calls [`FramedStream::release_memory`].
 
 use std::io;
 use std::sync::atomic::Ordering::Relaxed;
@@ -65,8 +68,9 @@ impl FramedStream<'_> {
     pub(crate) fn encode(&self, body: &[u8]) -> Bytes {
         debug_assert!(body.len() <= BLOCK);
         let mut frame = Vec::with_capacity(size_of::<LengthPrefix>() + BLOCK_HEAD + body.len());
-        frame.extend_from_slice(&compressed_prefix(body.len()));
 
+        // Build the compressed frame first, and start again if compression does not pay off.
+        frame.extend_from_slice(&compressed_prefix(body.len()));
         let is_compressed = self.should_try_compression(body.len()) && pack_block(body, &mut frame);
         if !is_compressed {
             frame.clear();
@@ -93,6 +97,7 @@ impl FramedStream<'_> {
         let mut bytes_sent = head.len();
         Self::within(self.timeout_for(len), async {
             self.channel.write_all(head).await?;
+            // `block` stays empty once no block remains.
             while !block.is_empty() {
                 bytes_sent += block.len();
                 self.channel.write_all(&block).await?;
@@ -146,7 +151,7 @@ impl FramedStream<'_> {
         self.timeout.max(Duration::from_secs(seconds))
     }
 
-    /// Reads the body of a frame whose length prefix has been read.
+    /// Reads the body of a frame whose length prefix has been read. Releases the memory of the previous frame first.
     pub(super) async fn read_body(
         &mut self,
         prefix: LengthPrefix,

@@ -67,6 +67,8 @@ impl FramedStream<'_> {
         self.open_sealed(kind, key.id(), None).await
     }
 
+    /// Runs the dialler's side of the handshake. Only an encrypted stream writes its header immediately, to agree on a
+    /// key. Everything else waits in `unsent_handshake` for the first frame.
     async fn send_handshake(
         &mut self,
         kind: StreamKind,
@@ -75,7 +77,7 @@ impl FramedStream<'_> {
         match preamble {
             StreamPreamble::HashiCorp => self.begin_hashicorp(),
             StreamPreamble::Plain(head) => {
-                self.channel.revocation = self.local.shared.credentials.revocation(None);
+                self.watch_unencrypted_revocation();
                 self.unsent_handshake.extend_from_slice(&head);
                 self.unsent_handshake.push(kind.byte());
             }
@@ -147,7 +149,8 @@ impl FramedStream<'_> {
         if is_encrypted {
             self.accept_encrypted(deadline).await?;
         } else {
-            self.accept_unencrypted();
+            self.watch_unencrypted_revocation();
+            self.count_unencrypted();
         }
 
         let mut kind_byte = HandshakeBytes::new();
@@ -198,9 +201,9 @@ impl FramedStream<'_> {
         self.start_encryption(opening, share, StreamEnd::Accepted)
     }
 
-    fn accept_unencrypted(&mut self) {
+    /// Makes this unencrypted stream fail once the node requires encryption.
+    fn watch_unencrypted_revocation(&mut self) {
         self.channel.revocation = self.local.shared.credentials.revocation(None);
-        self.count_unencrypted();
     }
 
     /// Counts an unencrypted stream, if this node has a key but does not require encryption.
@@ -233,7 +236,7 @@ impl FramedStream<'_> {
     }
 
     async fn send_refusal(&mut self, message: &[u8]) -> io::Result<()> {
-        // Never send more bytes than the peer has sent.
+        // Never send more bytes than the peer has sent. So first read as many as the longest rejection still lacks.
         let missing =
             if message.is_empty() { 0 } else { MAX_REFUSAL_LEN.saturating_sub(self.handshake_bytes_read) };
         let mut discarded = [0; MAX_REFUSAL_LEN];

@@ -58,6 +58,7 @@ impl FramedStream<'_> {
             }
             self.label = SmallVec::from_slice(&head[2..]);
         } else {
+            // There is no label, so this byte already belongs to the first message.
             self.peeked_bytes = vec![head[0]];
         }
 
@@ -121,6 +122,8 @@ impl FramedStream<'_> {
             }
 
             if spare_capacity(buffer) == 0 {
+                // `missing` is only a lower bound, so grow by more. The first step stays small enough for a ping to
+                // bypass the memory budget.
                 let min_growth = if buffer.capacity() < MAX_PING { MAX_PING } else { MIN_RESERVATION };
                 self.reserve(buffer, missing.max(min_growth), deadline).await?;
             }

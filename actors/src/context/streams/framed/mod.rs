@@ -314,8 +314,8 @@ impl<'a> FramedStream<'a> {
         }
     }
 
-    /// Converts a read error into a stream error. If the stream ended in the middle of a frame, the error
-    /// reports truncated input.
+    /// Converts a read error into a stream error. If the stream ended in the middle of a frame, also sets
+    /// [`is_truncated`](Self::is_truncated).
     pub(crate) fn map_read_error(&mut self, error: io::Error) -> StreamError {
         if error.kind() == io::ErrorKind::UnexpectedEof {
             self.is_truncated = true;
@@ -326,7 +326,8 @@ impl<'a> FramedStream<'a> {
     }
 }
 
-/// Awaits `io`. Returns `None` if it takes too long while other streams are waiting to be accepted.
+/// Awaits `io`, and checks regularly whether other streams are waiting for `permit`. Returns `None` if they are. The
+/// interval of the checks is a small fraction of `limit`, the stream's usual timeout, which is not enforced here.
 async fn unless_preempted<T>(
     limit: Duration,
     permit: &StreamPermit,
