@@ -41,6 +41,9 @@ use crate::test_hooks::process::Process;
 /// The default port for an address without a port. HashiCorp memberlist also uses 7946.
 pub const DEFAULT_PORT: u16 = memberlist_protocol::config::address::DEFAULT_PORT;
 
+/// In an advertised address, this port stands for the port to which the node is bound.
+const BOUND_PORT: u16 = 0;
+
 /// The rule for the name of a machine, for error messages.
 pub(super) const MACHINE_LIMIT: &str = "1 to 255 bytes without control characters";
 
@@ -188,7 +191,7 @@ impl ClusterBuilder {
     /// - an address reserved for documentation;
     /// - a loopback address, if the node is bound to all addresses.
     pub fn advertise_addr<A: TryInto<BindAddr, Error: Into<AddressError>>>(mut self, addr: A) -> Self {
-        match resolve_argument("advertise", addr.try_into(), 0) {
+        match resolve_argument("advertise", addr.try_into(), BOUND_PORT) {
             Ok(addr) => self.plan.advertise = Some(addr),
             Err(error) => self.record_error(error),
         }
@@ -659,6 +662,7 @@ impl ClusterBuilder {
         self.check_actors()?;
         let plan = self.plan.with_faults();
 
+        // The startup runs on the node's own thread, which is the application's arbiter or a new thread.
         let (reply, response) = oneshot::channel();
         let thread = if let Some(arbiter) = self.arbiter {
             let startup = Process::start(start::start(plan, advertised, NodeThread::Arbiter));

@@ -22,7 +22,7 @@ use crate::supervisor::{Ended, Supervisor};
 const FINAL_EVENTS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sends this node's leave message directly to a few members. The internal actors are bypassed, because the
-/// node may be stopping after those actors have failed.
+/// node may be stopping after those actors have failed. This is a best effort, which gives up at any obstacle.
 pub(crate) fn announce_leave(local: &NodeLocal, membership: &RefCell<MembershipState>) {
     let core = &local.core;
     let Ok(membership) = membership.try_borrow() else { return };
@@ -82,6 +82,7 @@ impl CloseGuard {
 
     /// Returns whether a request to stop has arrived too late to be handled, and consumes that request.
     fn take_stop_request(&self) -> bool {
+        // `enable` returns true if a notification was already waiting.
         let notified = pin!(self.node.stop.notified());
         notified.enable()
     }
@@ -129,7 +130,7 @@ pub(crate) async fn run_until_end(
         writer.write_last(&guard.node.joining).await;
     }
 
-    // Pumps are the tasks that forward events to subscribers.
+    // Closing the queues lets the *pumps* finish, which are the tasks that forward events to subscribers.
     let mut pump_count = local.pumps.follow();
     drop(local);
     guard.close();
@@ -156,6 +157,7 @@ fn report_end(core: &Core, reason: &Ended) {
     let view = core.view();
     let is_still_in_cluster = view.alive_count() > 1 && !view.local().state.is_gone();
     match reason {
+        // The `CloseGuard` logs this case.
         Ended::ArbiterGone => {}
         Ended::Stopped if is_still_in_cluster => {
             tracing::info!(node = %name, "the node has stopped without leaving; peers will declare it dead");

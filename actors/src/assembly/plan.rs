@@ -124,6 +124,7 @@ impl StartPlan {
         })
     }
 
+    /// Checks the size of the ping payload, and that the wire protocol supports `tcp_only`.
     fn check_packets(&self) -> Result<(), ConfigError> {
         if self.ping_payload.len() > Ack::MAX_PAYLOAD {
             return Err(ConfigError::new(
@@ -139,6 +140,7 @@ impl StartPlan {
         Ok(())
     }
 
+    /// Chooses the address to advertise, and checks that the node is encrypted if other hosts can reach it.
     pub(super) fn check_addresses(&self) -> Result<Advertised, ConfigError> {
         let advertised = advertise::choose(self.bind, self.advertise, &self.config, || self.network.host())?;
         self.check_encryption(advertised.addr)?;
@@ -254,6 +256,7 @@ impl StartPlan {
         Ok(Some(file))
     }
 
+    /// Adds the tag `drain`, and removes it again if the tags are then invalid.
     fn add_drain_tag(&mut self) -> Result<(), String> {
         drain::set_tag(&mut self.tags, true);
         if let Err(error) = self.check_metadata() {

@@ -91,6 +91,7 @@ pub(crate) async fn run_dedicated_thread(
         result = start(plan, advertised, NodeThread::Dedicated) => result,
     };
 
+    // The thread exits when this function returns, so after a successful start it waits until the node has stopped.
     let done = result.as_ref().ok().map(|started| started.handle.done.follow());
     let _ = reply.send(result);
     if let Some(mut done) = done {
@@ -111,6 +112,7 @@ pub(crate) async fn start(
     open_keyring_file(&mut plan).await?;
     let drain_file = plan.restore_drain().await?;
     let mut restored = read_rejoin_file(&mut plan).await?;
+    // Take the handle for faults first, because `bind` may wrap the network in TLS.
     #[cfg(feature = "testing")]
     let faults = plan.network.faults();
     let endpoint = bind(&mut plan).await?;
@@ -178,7 +180,10 @@ pub(crate) async fn start(
     let (supervisor, actor) = start_actors(states, registrations, plan.has_watchdog, started_at);
 
     // Start the background tasks.
-    let snapshot_writer = restored.and_then(|restored| restored.resume(&joining, &local, snapshot_rng));
+    let snapshot_writer = match restored.zip(snapshot_rng) {
+        Some((restored, rng)) => restored.resume(&joining, &local, rng),
+        None => None,
+    };
     if is_address_automatic {
         let joining = joining.clone();
         local.spawn_restarting("address", async move || advertise::watch(&joining).await);
@@ -246,7 +251,8 @@ fn advertised_address(advertised: &Advertised, bound: SocketAddr) -> SocketAddr 
     addr
 }
 
-/// `lacks_seeds` means that `MEMBERLIST_JOIN` is set but empty, and that other hosts can reach the node.
+/// Starts the plan's seed sources. `lacks_seeds` means that `MEMBERLIST_JOIN` is set but empty, and that other
+/// hosts can reach the node.
 fn start_seed_sources(plan: &mut StartPlan, lacks_seeds: bool) -> Result<Vec<RunningSource>, StartError> {
     let mut sources = std::mem::take(&mut plan.seed_sources);
     if lacks_seeds {
@@ -269,6 +275,7 @@ fn local_member(
     started_at: Instant,
 ) -> Member {
     // The ID contains a random instance number, called `run`, which must differ from that of the previous instance.
+    // HashiCorp's wire protocol has no such numbers.
     let wire = plan.config.wire;
     let previous_instance = restored.and_then(|restored| restored.previous_instance);
     let mut id = wire.identify(plan.name.as_str(), rng);
@@ -323,6 +330,7 @@ fn codec_and_credentials(
         codec = codec.salted(rng.random());
     }
 
+    // Packets reserve this much space for a label that is set at run time.
     let max_label_len = labels.longest().max(SPARE_LABEL);
     let mut credentials = Credentials::new(plan.keyring.take(), labels, mode, max_label_len);
     credentials.configured = configured_labels;

@@ -86,6 +86,7 @@ pub(super) fn start_actors(
 
     supervise_actor(&supervisor, DETECTOR, &node, Rc::default(), FailureDetector::new);
 
+    // Peers may still address the instance that ran before the restart.
     let mut former_instances = FormerInstances::new(started_at);
     if let Some(instance) = previous_instance {
         former_instances.note(instance, started_at);

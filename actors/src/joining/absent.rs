@@ -5,7 +5,7 @@
 //! was alive has the state `Dead`, but is not reported as dead, because it may have left in the meantime.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use memberlist_protocol::internal::{SortedMap, SortedSet, lock};
 use memberlist_protocol::membership::{Member, MemberState, View};
@@ -73,21 +73,40 @@ fn remove_replaced(members: &mut Vec<Arc<Member>>, view: &View) {
         return;
     }
 
-    // A live member is more recent than any member that is gone. Otherwise, the later change of state decides.
-    let recency = |member: &Member| Some((member.state.is_present(), member.since));
-    let mut newest_by_addr: SortedMap<_, _> = members.iter().map(|member| (member.addr, None)).collect();
+    // Find the most recent member of the table at each address. `None` means that the table has no member there.
+    let mut newest_by_addr: SortedMap<_, Option<Recency>> =
+        members.iter().map(|member| (member.addr, None)).collect();
     for member in view.all() {
-        if let Some(newest) = newest_by_addr.get_mut(&member.addr) {
-            *newest = recency(member).max(*newest);
+        let recency = Recency::of(member);
+        if let Some(newest) = newest_by_addr.get_mut(&member.addr)
+            && newest.is_none_or(|newest| recency > newest)
+        {
+            *newest = Some(recency);
         }
     }
 
     members.retain(|member| {
-        let is_replaced = newest_by_addr.get(&member.addr).is_some_and(|newest| *newest > recency(member));
+        let newest = newest_by_addr.get(&member.addr).copied().flatten();
+        let is_replaced = newest.is_some_and(|newest| newest > Recency::of(member));
         !is_replaced
     });
 }
 
+/// Orders the members that have had one address. A live member is more recent than any member that is gone. Otherwise,
+/// the later change of state decides.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Recency {
+    is_present: bool,
+    since: Instant,
+}
+
+impl Recency {
+    fn of(member: &Member) -> Self {
+        Self { is_present: member.state.is_present(), since: member.since }
+    }
+}
+
+/// Returns whether an absent member is still expected. An operator can declare earlier that it is gone for good.
 fn may_return(node: &JoiningNode, member: &Member) -> bool {
     let has_left = member.state == MemberState::Left;
     let max_absence = if has_left { RESTART_GRACE_PERIOD } else { node.core.config.dead_retention };

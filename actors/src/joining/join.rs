@@ -130,6 +130,7 @@ pub(super) async fn check_members(node: &Arc<JoiningNode>) {
         return;
     }
 
+    // These are the addresses that the search itself dials.
     let dialled_addrs =
         if search_skips_members(node) { SortedSet::new() } else { node.attempts.listed_addrs() };
     let peers = view.alive().filter(|member| member.id != view.local().id);
@@ -137,6 +138,7 @@ pub(super) async fn check_members(node: &Arc<JoiningNode>) {
     let chosen_peers = undialled_peers.sample(&mut *lock(&node.core.shared_rng), MAX_CHECKED_MEMBERS);
 
     let mut operation = JoinOperation::new(node.clone(), JoinRequester::ONE_OFF);
+    // An operation usually skips members, but here they are the targets.
     operation.skipped_addrs.clear();
     let attempts = chosen_peers.into_iter().map(|peer| operation.join_seed(Seed::Addr(peer.addr)));
     join_all(attempts).await;
@@ -147,6 +149,14 @@ pub(super) async fn check_members(node: &Arc<JoiningNode>) {
 fn search_skips_members(node: &JoiningNode) -> bool {
     let is_large = node.core.view().alive_count() > MAX_REDIALLED_GROUP;
     !node.attempts.is_searching() || (is_large && node.attempts.has_report())
+}
+
+/// The outcome of all seeds of one join operation.
+struct Summary {
+    joined: Joined,
+    /// A seed that leads to this node. A seed source may list all nodes, so such a seed is no failure. In an explicit
+    /// join it is one, and this field stays `None`.
+    own_seed: Option<String>,
 }
 
 /// The state shared by all connection attempts of one join operation.
@@ -161,6 +171,7 @@ struct JoinOperation {
     /// The addresses of current members. They count as reached without being dialled.
     skipped_addrs: SortedSet<SocketAddr>,
     deadline: Instant,
+    /// Collects the outcome of each lookup and address, for the decision whether the node has found its cluster.
     result: Mutex<SearchResult>,
     requester: JoinRequester,
 }
@@ -208,7 +219,7 @@ impl JoinOperation {
 
         // A seed that is already a member succeeds too, although no node is reached through it.
         let has_any_succeeded = outcomes.iter().any(Result::is_ok);
-        let (mut joined, own_seed) = self.summarize(seeds, outcomes);
+        let Summary { mut joined, own_seed } = self.summarize(seeds, outcomes);
 
         let mut result = lock(&self.result).clone();
         result.failed_seeds = joined.failed.clone();
@@ -226,14 +237,7 @@ impl JoinOperation {
     }
 
     /// Divides the outcomes of the seeds into reached nodes and failures.
-    ///
-    /// A seed source may list all nodes, so a seed that leads to this node is a failure only in an explicit join.
-    /// Otherwise, that seed is returned separately.
-    fn summarize(
-        &self,
-        seeds: Vec<String>,
-        outcomes: Vec<Result<Vec<NodeId>, JoinError>>,
-    ) -> (Joined, Option<String>) {
+    fn summarize(&self, seeds: Vec<String>, outcomes: Vec<Result<Vec<NodeId>, JoinError>>) -> Summary {
         let mut reached = Vec::new();
         let mut failed = Vec::new();
         let mut own_seed = None;
@@ -250,7 +254,7 @@ impl JoinOperation {
 
         sort_by_key(&mut reached, NodeId::clone);
         reached.dedup();
-        (Joined { reached, failed }, own_seed)
+        Summary { joined: Joined { reached, failed }, own_seed }
     }
 
     /// Joins all addresses of one seed, and returns the nodes that were reached. The list is empty if the seed is
@@ -270,6 +274,7 @@ impl JoinOperation {
         };
         lock(&self.result).listed_addrs.extend(addrs.iter().copied());
 
+        // Members count as reached, and are not dialled.
         let mut lists_member = false;
         for addr in &addrs {
             if self.skipped_addrs.contains(addr) {
@@ -292,7 +297,7 @@ impl JoinOperation {
         collect_reached(attempts, self.wait_for_slow_addresses()).await
     }
 
-    /// Returns at most [`MAX_ADDRS_PER_HOST`] addresses of `host`.
+    /// Looks up `host` and records the outcome. Returns at most [`MAX_ADDRS_PER_HOST`] of its addresses.
     async fn resolve(&self, host: &str, port: u16) -> Result<Vec<SocketAddr>, JoinError> {
         let lookup = self.with_permit(&self.lookup_permits, look_up(&self.node, host, port));
         let outcome = timeout_at(self.deadline, lookup).await.unwrap_or(Err(JoinError::Timeout.into()));
@@ -310,7 +315,7 @@ impl JoinOperation {
     }
 
     /// Gives the remaining addresses of a seed time to respond, after one address has been reached. A searching node
-    /// waits for all of them, because a slow address may belong to the running cluster.
+    /// waits for all of them, because a slow address may belong to the running cluster. An explicit join does not.
     async fn wait_for_slow_addresses(&self) {
         sleep(SLOW_ATTEMPT_THRESHOLD).await;
         while !self.is_explicit() && self.node.attempts.is_searching() {
@@ -341,8 +346,8 @@ impl JoinOperation {
             return Err(JoinError::NotAllowed(addr).into());
         }
 
-        // Remember a fixed source's seeds before they respond. An address passed to an explicit join may be
-        // wrong, so it is remembered only after it has responded.
+        // The node dials remembered seeds to heal a partition. A fixed source's seeds are remembered even if they
+        // do not respond.
         if matches!(self.requester, JoinRequester::FixedSource(_)) {
             self.node.seeds().note_as(addr, identity.clone());
         }
@@ -358,6 +363,8 @@ impl JoinOperation {
             peer = self.push_pull(addr, identity).await?;
         }
 
+        // An address passed to an explicit join may be wrong, so it is remembered only now that it has responded. A
+        // dynamic source's seeds are never remembered, because the node can query the source again.
         if !matches!(self.requester, JoinRequester::DynamicSource(_)) {
             self.node.seeds().note_as(addr, identity.clone());
         }
@@ -500,6 +507,7 @@ async fn collect_reached(
     let outcomes = tokio::select! {
         biased;
         outcomes = join_all(attempts) => outcomes,
+        // A node was reached, so the errors are not needed.
         () = grace_period_end => Vec::new(),
     };
 
@@ -516,12 +524,15 @@ async fn collect_reached(
 /// A refusal is more informative than an unreachable address. A closed port represents the whole seed only if all
 /// of its ports are closed.
 fn most_informative_error(mut failures: Vec<JoinFailure>) -> JoinError {
+    // The lowest rank wins.
     sort_by_key(&mut failures, |failure| match failure.error {
         JoinError::Refused(_) => 0,
         JoinError::NoAnswer(_) | JoinError::Garbled(..) | JoinError::Tls(..) => 1,
         JoinError::Oneself => 4,
-        _ if failure.is_absent => 3,
-        _ => 2,
+        _ => {
+            let is_port_closed = failure.is_absent;
+            if is_port_closed { 3 } else { 2 }
+        }
     });
     failures.into_iter().next().map_or(JoinError::NoSeeds, |failure| failure.error)
 }

@@ -25,7 +25,8 @@ const RESOLVE_TIMEOUT_FRACTION: f64 = 0.75;
 /// The address that Debian's `/etc/hosts` gives to the host's own name.
 const DEBIAN_OWN_IP: Ipv4Addr = Ipv4Addr::new(127, 0, 1, 1);
 
-/// Returns the usable addresses of a seed's `host`, sorted and without duplicates.
+/// Returns the usable addresses of a seed's `host`, sorted and without duplicates. Also removes the host's outdated
+/// addresses from the node's remembered seeds.
 pub(crate) async fn look_up(
     node: &JoiningNode,
     host: &str,
@@ -99,6 +100,7 @@ pub(crate) async fn resolve_seed_again(
     node: &JoiningNode,
     addr: SocketAddr,
 ) -> Result<Option<(SocketAddr, Option<Name>)>, JoinFailure> {
+    // The identity tells how the seed at `addr` was given: as an address, as a former member, or as a host name.
     let identity = node.seeds().meant(addr).cloned();
     let (host, port) = match identity {
         Some(SeedIdentity::Anybody) => return Ok(Some((addr, None))),

@@ -54,7 +54,8 @@ pub(crate) struct JoiningNode {
     /// The names of the members that the rejoin file listed at startup. This field is set only if the node
     /// tries to rejoin the cluster through those members.
     pub(crate) members_before_restart: OnceLock<SortedSet<Name>>,
-    /// The names of the members in the rejoin file.
+    /// The names of the members in the latest version of the rejoin file. An operator may force them to leave, even if
+    /// they are not in the membership table.
     remembered: Mutex<SortedSet<Name>>,
     /// Dead members that are known to peers but missing from this node's membership table. The list is
     /// refreshed whenever this node asks its peers for their dead members.
@@ -109,6 +110,7 @@ impl JoiningNode {
     pub(crate) fn unreachable_address(&self, port: u16) -> Evidence {
         let advertised = self.core.view.borrow().local().addr;
         let interfaces = self.network.host().interfaces;
+        // If the interfaces are unknown, nothing shows that the address is foreign.
         let is_on_this_host = interfaces.is_empty()
             || interfaces.iter().any(|interface| interface.ip.to_canonical() == advertised.ip());
         Evidence::Unreachable { at: advertised, here: is_on_this_host, port }

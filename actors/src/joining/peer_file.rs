@@ -105,14 +105,14 @@ impl PeerFile {
     }
 
     /// Adds the dead members in the file to the table, and returns the other members as missing. `unix_now` is
-    /// the Unix time of `now`, in seconds.
+    /// the Unix time of `now`, in seconds. The members' Unix times are remembered for the next write.
     pub(super) fn restore(&self, members: &mut Members, unix_now: u64, now: Instant) -> Vec<Arc<Member>> {
         let saved = self.saved.borrow();
         let entries = saved.as_deref().unwrap_or_default();
 
         let mut missing = Vec::new();
         for entry in entries {
-            // A time in the future means that the clock was set back.
+            // A member that was alive is missing from now on. A time in the future means that the clock was set back.
             let unix_time =
                 if entry.state == State::Alive { unix_now } else { entry.unix_time.min(unix_now) };
             let age = Duration::from_secs(unix_now - unix_time);
@@ -124,6 +124,7 @@ impl PeerFile {
             if entry.state == State::Dead {
                 members.restore_dead(&member, age, now);
             } else {
+                // `MemberState` has no variant for a missing member, so one that has not left has the state `Dead`.
                 member.state = if entry.state == State::Left { MemberState::Left } else { MemberState::Dead };
                 missing.push(Arc::new(member));
             }
@@ -131,8 +132,8 @@ impl PeerFile {
         missing
     }
 
-    /// Returns the list to write, or `None` if the file is up to date.
-    pub(super) fn entries_to_write(
+    /// Returns the list to write, or `None` if the file is up to date. In both cases, updates `unix_times`.
+    pub(super) fn prepare_entries(
         &self,
         node: &JoiningNode,
         view: &View,
@@ -146,14 +147,15 @@ impl PeerFile {
             let age = now().saturating_duration_since(since).as_secs();
             let unix_time = previous_times.get(&since).copied().unwrap_or(unix_now.saturating_sub(age));
 
-            // The line of a live member has constant values, so that a refuted suspicion causes no write.
-            let mut entry =
-                Entry { state, unix_time: 0, id: member.id.clone(), incarnation: 1, addr: member.addr };
-            if state != State::Alive {
-                entry.unix_time = *self.unix_times.borrow_mut().entry(since).or_insert(unix_time);
-                entry.incarnation = member.incarnation;
+            let id = member.id.clone();
+            let addr = member.addr;
+            if state == State::Alive {
+                // The line of a live member has constant values, so that a refuted suspicion causes no write.
+                entries.push(Entry { state, unix_time: 0, id, incarnation: 1, addr });
+            } else {
+                let unix_time = *self.unix_times.borrow_mut().entry(since).or_insert(unix_time);
+                entries.push(Entry { state, unix_time, id, incarnation: member.incarnation, addr });
             }
-            entries.push(entry);
         }
 
         let is_up_to_date = self.saved.borrow().as_ref() == Some(&entries);
@@ -181,7 +183,7 @@ fn select_members(node: &JoiningNode, view: &View) -> Vec<SelectedMember> {
         selected.push(SelectedMember { state, since: member.since, member });
     }
 
-    // In a larger cluster, the list would be incomplete and would change all the time.
+    // Add the live peers, unless the cluster is so large that their list would be incomplete and change all the time.
     if view.alive_count() <= MAX_ENTRIES {
         // A node that has left may never return to this cluster, so it expects its peers only briefly.
         let local = view.local();
@@ -202,6 +204,7 @@ fn state_of_absent_member(member: &Member, view: &View) -> State {
     } else if view.get(member.name()).is_none() {
         State::Missing
     } else if view.is_on_probation(member.name()) {
+        // A flapping member is listed as dead for a while, although it is running.
         State::Alive
     } else {
         State::Dead

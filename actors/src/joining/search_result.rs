@@ -24,7 +24,7 @@ pub(crate) struct SearchResult {
     /// The addresses that were tried. A name with very many addresses is only sampled.
     pub(super) outcomes: SortedMap<SocketAddr, Result<(), JoinFailure>>,
     /// Whether any seed is a host name.
-    pub(super) has_names: bool,
+    pub(super) has_host_names: bool,
     /// Whether a name may gain addresses later, which is true of all names except `localhost`.
     pub(super) may_lag: bool,
     /// The number of names that do not exist.
@@ -40,7 +40,7 @@ impl SearchResult {
             failed_seeds: Vec::new(),
             listed_addrs: SortedSet::new(),
             outcomes: SortedMap::new(),
-            has_names: false,
+            has_host_names: false,
             may_lag: false,
             unknown_names: 0,
             unresolved_seeds: 0,
@@ -54,7 +54,7 @@ impl SearchResult {
 
     pub(super) fn note_lookup(&mut self, host: &str, outcome: &Result<Vec<SocketAddr>, JoinFailure>) {
         let is_localhost = host.trim_end_matches('.').eq_ignore_ascii_case("localhost");
-        self.has_names = true;
+        self.has_host_names = true;
         self.may_lag |= !is_localhost;
 
         match outcome {
@@ -80,6 +80,7 @@ impl SearchResult {
     pub(super) fn may_be_running(&self, addr: SocketAddr, count_refusals: bool) -> bool {
         match self.contact_at(addr, count_refusals) {
             Some(contact) => contact != Contact::Gone,
+            // The address was not tried, but it may be a seed that a lookup has missed or the sample has left out.
             None => self.may_lack_addrs() || self.listed_addrs.contains(&addr),
         }
     }
@@ -98,7 +99,7 @@ impl SearchResult {
         self.unresolved_seeds > 0 || are_all_names_unknown
     }
 
-    /// Returns the errors of the addresses that count as seeds.
+    /// Returns the errors of the addresses that [count as seeds](Self::contacts).
     pub(super) fn failed_addrs(
         &self,
         count_refusals: bool,
@@ -107,7 +108,8 @@ impl SearchResult {
         self.errors().filter(move |(addr, _)| seeds.contains_key(addr))
     }
 
-    /// Returns the contact with each address that counts as a seed.
+    /// Returns the contact with each address that counts as a seed. All tried addresses count, except those of an
+    /// unused IP version.
     pub(super) fn contacts(&self, count_refusals: bool) -> Vec<(SocketAddr, Contact)> {
         let mut contacts: Vec<_> =
             self.outcomes.iter().map(|(addr, outcome)| (*addr, classify(outcome, count_refusals))).collect();
@@ -116,7 +118,7 @@ impl SearchResult {
         // therefore counts only if a running node uses it.
         let running_nodes = contacts.iter().filter(|(_, contact)| is_running_node(*contact));
         let used_ip_versions: SortedSet<_> = running_nodes.map(|(addr, _)| addr.is_ipv4()).collect();
-        if self.has_names && !used_ip_versions.is_empty() {
+        if self.has_host_names && !used_ip_versions.is_empty() {
             contacts.retain(|(addr, _)| used_ip_versions.contains(&addr.is_ipv4()));
         }
         contacts
@@ -169,6 +171,7 @@ fn classify(outcome: &Result<(), JoinFailure>, count_refusals: bool) -> Contact 
 
     match error {
         JoinError::Oneself => Contact::Own,
+        // Another node has taken the address, so the node that was meant has not responded.
         JoinError::Refused(Refusal::NotMe) => Contact::Silent,
         JoinError::Refused(_) | JoinError::NoAnswer(_) | JoinError::Garbled(..) => Contact::HangsUp,
         _ => Contact::Silent,
@@ -179,6 +182,7 @@ fn classify(outcome: &Result<(), JoinFailure>, count_refusals: bool) -> Contact 
 /// connection that is closed without a response proves nothing, because a proxy without a backend does that.
 fn is_refusal(error: &JoinError) -> bool {
     match error {
+        // These reject only one connection, not the node's settings or its name.
         JoinError::Refused(Refusal::NotMe | Refusal::Crowded | Refusal::Overtaken | Refusal::Stranger) => {
             false
         }

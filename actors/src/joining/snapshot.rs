@@ -54,8 +54,8 @@ pub(crate) struct RestoredSnapshot {
     pub(crate) labels: Labels,
     /// The previously known members through which the node tries to rejoin the cluster.
     peers: Vec<Peer>,
-    /// True if all or part of the snapshot in the rejoin file was unusable.
-    has_failed: bool,
+    /// Whether the file was unreadable, invalid or too old, or had another label. The metrics count that as a failure.
+    is_faulty: bool,
     store: RunningStore,
     /// The contents of the rejoin file, if the file is valid and belongs to this node.
     record: Option<SnapshotRecord>,
@@ -157,7 +157,7 @@ pub(crate) async fn read(
         previous_instance: None,
         labels: labels.clone(),
         peers: Vec::new(),
-        has_failed: false,
+        is_faulty: false,
         store,
         record: None,
         owner: FileOwner::This,
@@ -175,7 +175,8 @@ pub(crate) async fn read(
             tracing::debug!(%node, %file, "no rejoin file found");
         }
         Err(error) => {
-            restored.has_failed = !matches!(error, LoadError::OtherName { .. });
+            // A file with another name is no fault, because it usually remains from before the node was renamed.
+            restored.is_faulty = !matches!(error, LoadError::OtherName { .. });
             restored.owner = FileOwner::of(&error);
             error.log(node_name, restored.store.place());
         }
@@ -291,7 +292,7 @@ impl RestoredSnapshot {
             );
             // Do not carry stale members over into the next snapshot.
             snapshot.peers.clear();
-            self.has_failed = true;
+            self.is_faulty = true;
         }
 
         self.peers = snapshot.peers.clone();
@@ -306,8 +307,8 @@ impl RestoredSnapshot {
 
     /// Restores the contents of the peer file, if the rejoin file is this node's.
     pub(crate) fn restore_members(&mut self, members: &mut Members, now: Instant) {
-        // An outdated rejoin file counts as failed. Its members may have moved to another cluster.
-        if self.record.is_none() || self.has_failed {
+        // A faulty file with a record is too old, so the peer file's members may have moved to another cluster.
+        if self.record.is_none() || self.is_faulty {
             return;
         }
         if let Some(peer_file) = &self.peer_file {
@@ -316,15 +317,15 @@ impl RestoredSnapshot {
     }
 
     /// Starts two background activities: searching for the members listed in the restored snapshot, and
-    /// writing new snapshots to the rejoin file. Returns `None` if the file must never be overwritten.
+    /// writing new snapshots to the rejoin file. Also passes the restored members to `joining`, and updates the
+    /// metrics. Returns `None` if the file must never be overwritten.
     pub(crate) fn resume(
         self,
         joining: &Arc<JoiningNode>,
         local: &NodeLocal,
-        rng: Option<Xoshiro256PlusPlus>,
+        mut rng: Xoshiro256PlusPlus,
     ) -> Option<Rc<SnapshotWriter>> {
-        let mut rng = rng?;
-        if self.has_failed {
+        if self.is_faulty {
             increment(&local.core.counters.rejoin_failures);
         }
 
@@ -339,6 +340,7 @@ impl RestoredSnapshot {
             None => SortedSet::new(),
         };
 
+        // The gauge stays at 1 until this node may overwrite the file, and has done so.
         if self.owner != FileOwner::This {
             local.core.counters.rejoin_failing.store(1, Relaxed);
         }
@@ -353,6 +355,7 @@ impl RestoredSnapshot {
             saved: RefCell::new(self.record),
             rng: RefCell::new(rng),
         });
+        // With a zero interval, the files are written only at shutdown.
         if !local.core.config.rejoin_interval.is_zero() {
             let joining = joining.clone();
             let writer = writer.clone();
@@ -416,6 +419,7 @@ impl SnapshotWriter {
                 biased;
                 // Write immediately, because peers might refuse the node if it restarted with its old label.
                 () = node.shared.credentials.relabelled.notified() => {}
+                // An operator has declared that a member is gone for good.
                 () = node.forgotten.notified() => {}
                 () = outdated => {}
             }
@@ -437,7 +441,7 @@ impl SnapshotWriter {
     }
 
     /// Writes the rejoin file and the peer file, if they are outdated. Returns false if a write
-    /// failed.
+    /// failed. A file of another owner is skipped until this node may overwrite it, and then becomes this node's.
     async fn save(&self, node: &JoiningNode, view: &View) -> bool {
         if !self.owner.borrow().allows_overwrite(view) {
             return true;
@@ -452,9 +456,10 @@ impl SnapshotWriter {
     }
 
     async fn save_snapshot(&self, node: &JoiningNode, view: &View) -> bool {
-        let Some(record) = self.record_to_write(node, view) else { return true };
-        let bytes = record.snapshot.encode_relabelled(record.label_change.as_ref());
+        let Some(record) = self.prepare_record(node, view) else { return true };
+        *node.remembered() = names_of(&record.snapshot.peers);
 
+        let bytes = record.snapshot.encode_relabelled(record.label_change.as_ref());
         let is_written = write_file(&node.core, &self.store, bytes).await;
         if is_written {
             increment(&node.core.counters.rejoin_saves);
@@ -465,7 +470,7 @@ impl SnapshotWriter {
 
     async fn save_peer_file(&self, node: &JoiningNode, view: &View) -> bool {
         let Some(file) = &self.peer_file else { return true };
-        let Some(entries) = file.entries_to_write(node, view, self.store.wall()) else { return true };
+        let Some(entries) = file.prepare_entries(node, view, self.store.wall()) else { return true };
         let text = peer_file::encode(&entries);
 
         let is_written = write_file(&node.core, &file.store, text.into()).await;
@@ -476,7 +481,7 @@ impl SnapshotWriter {
     }
 
     /// Returns new contents for the rejoin file, or `None` if no write is needed.
-    fn record_to_write(&self, node: &JoiningNode, view: &View) -> Option<SnapshotRecord> {
+    fn prepare_record(&self, node: &JoiningNode, view: &View) -> Option<SnapshotRecord> {
         let unix_now = self.store.wall();
         let labels = node.shared.credentials.read().labels;
         let label = labels.own.clone();
@@ -503,7 +508,6 @@ impl SnapshotWriter {
             previous.peers.retain(|peer| !is_gone(peer));
         }
         let snapshot = Snapshot::of(view, &label, previous.as_ref(), unix_now, &mut *self.rng.borrow_mut());
-        *node.remembered() = names_of(&snapshot.peers);
         Some(SnapshotRecord { snapshot, label_change })
     }
 }

@@ -227,6 +227,7 @@ impl Variables {
             self.take_argument_error(ADVERTISE, &mut builder);
         }
 
+        // Even an empty variable shows that seeds were intended. Check before `read` removes the variable.
         builder.plan.expects_seeds = self.unread.contains_key(JOIN);
         if let Some(seeds) = self.read(JOIN, Seed::list)
             && !seeds.is_empty()
@@ -359,6 +360,7 @@ impl Variables {
 /// Fails if the text is not a duration within the setting's range.
 pub fn parse_dead_retention(text: &str) -> Result<Duration, String> {
     let Span(dead_retention) = text.parse::<Span>().map_err(|error| error.to_string())?;
+    // Only a whole `Config` can check the range.
     let config = Config { dead_retention, ..Config::lan() };
     config.validate().map_err(|error| error.to_string())?;
     Ok(dead_retention)

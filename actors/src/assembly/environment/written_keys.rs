@@ -73,7 +73,9 @@ impl FromStr for WrittenKeys {
             .map(|part| part.trim_matches(is_padding))
             .filter(|part| !part.is_empty())
             .collect();
-        if text.contains(',') && !parts.is_empty() {
+        // Without any key between the commas, the error for a single key describes the text.
+        let is_list = text.contains(',') && !parts.is_empty();
+        if is_list {
             Self::parse_list(&parts)
         } else {
             Self::parse_single(text).map_err(|error| error.to_string())

@@ -29,8 +29,9 @@ enum AddressRank {
 }
 
 impl AddressRank {
+    /// Returns whether peers can probably reach an address of this rank.
     fn is_good(self) -> bool {
-        self <= Self::Allowed
+        !matches!(self, Self::Down | Self::Bridge)
     }
 }
 
@@ -128,7 +129,12 @@ impl AddressChoice {
         let best_allowed =
             Self::best(bind, &allowed_host).or_else(|| Self::first_routable(bind, &allowed_host));
         let Some(mut choice) = best_allowed else { return best };
-        choice.rank = choice.rank.max(AddressRank::Allowed);
+
+        // The address has won only because of `cidrs_allowed`, so that is its reason. A bad rank stays, for the
+        // warning.
+        if choice.rank.is_good() {
+            choice.rank = AddressRank::Allowed;
+        }
         Some(choice)
     }
 
@@ -157,7 +163,8 @@ impl AddressChoice {
         ip: IpAddr,
         query_host: impl FnOnce() -> Host,
     ) -> Option<Self> {
-        if ip == self.ip && matches!(self.rank, AddressRank::Routed | AddressRank::Peer(_)) {
+        let is_chosen_by_route = matches!(self.rank, AddressRank::Routed | AddressRank::Peer(_));
+        if ip == self.ip && is_chosen_by_route {
             return Some(self.clone());
         }
 
@@ -166,9 +173,9 @@ impl AddressChoice {
         if is_on_bridge { None } else { Some(choice) }
     }
 
-    /// Returns the address to switch to, if the host's addresses have changed since this choice was made.
-    /// `route_source` looks up the source address of the route to a peer.
-    pub(super) fn next(
+    /// Returns the address to switch to, if the host's addresses have changed since this choice was made. If the
+    /// address stays, its rank may improve. `route_source` looks up the source address of the route to a peer.
+    pub(super) fn reconsider(
         &mut self,
         bind: IpAddr,
         host: &Host,
@@ -197,8 +204,9 @@ impl AddressChoice {
             return None;
         }
 
-        // While a private interface is down, the route to the peer falls back to the default route, over
-        // which peers cannot reach this node.
+        // Prefer the interface that now has the route to the peer, unless that route is only a fallback. While a
+        // private interface is down, the route falls back to the default route, over which peers cannot reach this
+        // node.
         let source = route_source(peer);
         let is_same_interface = |interface: &Interface| self.interface_name.as_ref() == Some(&interface.name);
         let interface_to_peer = usable_interfaces.clone().find(|interface| {
@@ -206,6 +214,7 @@ impl AddressChoice {
             source == Some(interface.ip.to_canonical()) && !is_fallback
         });
 
+        // Otherwise, use the new address of the interface that was chosen before.
         let interface =
             interface_to_peer.or_else(|| usable_interfaces.find(|interface| is_same_interface(interface)))?;
         Some(Self::new(interface.ip.to_canonical(), self.rank, host))
@@ -220,6 +229,7 @@ impl AddressChoice {
             return None;
         }
 
+        // A lower rank is more suitable.
         let is_better = self.current_rank(bind, host).is_none_or(|current_rank| best.rank < current_rank);
         is_better.then_some(best)
     }

@@ -124,21 +124,22 @@ pub(crate) fn choose(
     query_host: impl FnOnce() -> Host,
 ) -> Result<Advertised, ConfigError> {
     let bind = canonical(bind);
-    let mut choice = None;
-    let (setting, addr) = match configured {
-        Some(configured) => ("advertise", canonical(configured)),
+    let (addr, choice) = match configured {
+        Some(configured) => (canonical(configured), None),
         None if bind.ip().is_unspecified() => {
             let host = query_host();
             let Some(chosen) = AddressChoice::at_start(bind.ip(), &host, config) else {
                 return Err(no_suitable_address(bind, &host));
             };
-            let addr = SocketAddr::new(chosen.ip, 0);
-            choice = Some(chosen);
-            ("advertise", addr)
+            // Port 0 stands for the bound port.
+            (SocketAddr::new(chosen.ip, 0), Some(chosen))
         }
-        None => ("bind", bind),
+        None => (bind, None),
     };
 
+    // An error names the setting from which the address comes.
+    let is_bind_address = configured.is_none() && choice.is_none();
+    let setting = if is_bind_address { "bind" } else { "advertise" };
     let warning = check_reachability(bind.ip(), addr.ip(), choice.as_ref())
         .map_err(|requirement| ConfigError::new(setting, addr.to_string(), requirement))?;
     check_allowed(addr.ip(), config)?;

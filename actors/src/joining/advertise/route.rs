@@ -125,12 +125,17 @@ pub(crate) async fn follow(node: &JoiningNode, peer: SocketAddr, is_seed: bool) 
 
     // A peer on this host counts only if it is another node, and uses another of the host's addresses.
     let is_on_this_host = source == peer.ip();
-    if is_on_this_host && (peer.port() == local_addr.port() || source == local_addr.ip()) {
+    let is_this_node = is_on_this_host && peer.port() == local_addr.port();
+    let shares_address = is_on_this_host && source == local_addr.ip();
+    if is_this_node || shares_address {
         return None;
     }
-    if !is_covered_by_wildcard(source, address.bind) || !node.core.config.allows(source) {
+
+    let is_usable = is_covered_by_wildcard(source, address.bind) && node.core.config.allows(source);
+    if !is_usable {
         return None;
     }
+
     let changes_address = source != local_addr.ip();
     if changes_address && !is_seed && address.is_in_use(&node.core, peer) {
         return None;
@@ -182,6 +187,7 @@ pub(crate) async fn settle(node: &JoiningNode, route: Option<Route>) {
 /// Warns once if the node listens only on IPv4, but has joined `seed` over IPv6 and no seed over IPv4.
 pub(crate) async fn warn_of_ipv6_seed(node: &JoiningNode, seed: SocketAddr) {
     let Some((address, mut state)) = lock_unsettled(node).await else { return };
+    // The address is still unsettled only if no push/pull over IPv4 has settled it.
     let has_version_mismatch =
         address.bind.is_ipv4() && address.route_source(seed.ip()).is_some_and(|source| source.is_ipv6());
     if has_version_mismatch && !state.has_warned_of_ipv6 {

@@ -30,12 +30,13 @@ pub(crate) async fn watch(node: &JoiningNode) {
 
         let mut state = address.state.lock().await;
         let Some(candidate) =
-            state.choice.next(address.bind, &allowed_host, |peer| address.route_source(peer))
+            state.choice.reconsider(address.bind, &allowed_host, |peer| address.route_source(peer))
         else {
             previous_candidate = None;
             continue;
         };
-        if previous_candidate != Some(candidate.ip) {
+        let is_confirmed_by_second_check = previous_candidate == Some(candidate.ip);
+        if !is_confirmed_by_second_check {
             previous_candidate = Some(candidate.ip);
             continue;
         }

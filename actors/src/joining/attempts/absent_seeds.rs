@@ -1,6 +1,8 @@
 //! Warns about the seeds that keep failing after the node has found its cluster.
 //!
-//! In every deploy, DNS lists replicas before they start and after they stop. Only a lasting absence is reported.
+//! In every deploy, DNS lists replicas before they start and after they stop. Only an absence that lasts for
+//! [`START_PERIOD`] is reported. A *search* is one attempt to join all seeds of a source. The setting `count_refusals`
+//! determines whether a closed port proves that no node runs at an address.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -25,9 +27,10 @@ pub(super) struct AbsentSeeds {
 }
 
 impl Attempts {
-    /// Warns once about each seed that has been failing for the start period.
-    pub(super) fn follow_absent_seeds(&self, core: &Core, view: &View) {
-        let mut state = self.current();
+    /// Updates the record of failing seeds after a search. Warns once about each seed that has been failing for the
+    /// start period.
+    pub(super) fn warn_of_absent_seeds(&self, core: &Core, view: &View) {
+        let mut state = self.lock_and_decide();
         state.update_seed_member_addrs(view);
         if !state.decision.is_found() {
             return;
@@ -45,13 +48,16 @@ impl Attempts {
         }
     }
 
+    /// Returns the seeds about which the node has warned, and which are still failing.
     pub(crate) fn absent_seeds(&self) -> Vec<String> {
         lock(&self.state).absent_seeds.reported.iter().cloned().collect()
     }
 
     /// Returns whether the seeds prove that none of a lone node's former peers is running.
     pub(crate) fn are_peers_gone(&self, view: &View, count_refusals: bool) -> bool {
-        let state = self.current();
+        let state = self.lock_and_decide();
+
+        // The searches reveal nothing about a dead member that was not a seed.
         let mut dead_members = view.all().filter(|member| member.state == MemberState::Dead);
         let were_all_seeds =
             dead_members.all(|member| state.absent_seeds.seed_member_addrs.contains(&member.addr));
@@ -79,6 +85,7 @@ impl AttemptsState {
     fn unexpected_failures(&self, view: &View, count_refusals: bool) -> SortedMap<String, JoinError> {
         let is_dead =
             |addr| view.all().any(|member| member.addr == addr && member.state == MemberState::Dead);
+        // If a failing seed was a member and has not been declared dead, it counts as having left.
         let has_left = |addr| self.absent_seeds.seed_member_addrs.contains(&addr) && !is_dead(addr);
 
         let mut failures = SortedMap::new();

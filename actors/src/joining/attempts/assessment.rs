@@ -14,12 +14,12 @@ use crate::runtime::{Core, now};
 
 impl Attempts {
     pub(crate) fn health(&self, core: &Core, view: &View) -> JoinHealth {
-        self.current().health(core, view)
+        self.lock_and_decide().health(core, view)
     }
 
     /// Returns whether the node is starting, or has found its cluster so recently that it may still be loading.
     pub(crate) fn is_new(&self, core: &Core) -> bool {
-        let state = self.current();
+        let state = self.lock_and_decide();
         let is_recent = state.found_at.is_some_and(|found_at| now() < found_at + START_PERIOD);
         is_recent || state.health(core, &core.view()) == JoinHealth::Starting
     }
@@ -37,9 +37,11 @@ impl AttemptsState {
         match self.decision {
             Decision::Found(_) if view.alive_count() > 1 => JoinHealth::Healthy,
             Decision::Found(_) if self.history.was_joined => self.health_of_last_member(core, view),
+            // A lone node that relies on its rejoin file may be cut off, so it is diagnosed like a searching node.
             Decision::Found(Basis::RejoinFile) | Decision::Searching | Decision::GaveUp => {
                 self.health_of_search(core)
             }
+            // The node is the first of its cluster.
             Decision::Found(_) => JoinHealth::Healthy,
             Decision::Refused => self.health_of_refused_node(view),
         }
@@ -68,11 +70,8 @@ impl AttemptsState {
         }
 
         let has_unknown_name = self.seed_results().any(|result| result.unknown_names > 0);
-        if has_unknown_name && !self.knowledge.has_contact(Contact::Own) {
-            JoinHealth::NotInDns
-        } else {
-            self.seeds_down(core)
-        }
+        let is_listed_as_seed = self.knowledge.has_contact(Contact::Own);
+        if has_unknown_name && !is_listed_as_seed { JoinHealth::NotInDns } else { self.seeds_down(core) }
     }
 
     fn seeds_down(&self, core: &Core) -> JoinHealth {
@@ -88,7 +87,8 @@ impl AttemptsState {
             return JoinHealth::NameTaken;
         }
 
-        // A seed that has been corrected may join before this node's next search.
+        // Keep only the refusals that are due to a setting. A seed that is a member by now has been corrected since
+        // this node's latest search.
         let is_member = |addr| view.alive().any(|member| member.addr == addr);
         refusals.retain(|addr, error| describe_mismatch(error).is_some() && !is_member(*addr));
         let Some(reason) = refusals.values().find_map(|error| describe_mismatch(error)) else {

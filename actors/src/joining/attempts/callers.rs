@@ -37,13 +37,12 @@ impl UndialableCallers {
     }
 
     /// Forgets the callers that had stopped asking by `search_start`, and returns those that are stuck.
-    pub(super) fn stuck(&mut self, search_start: Instant) -> SortedSet<SocketAddr> {
-        self.by_addr.retain(|_, failures| search_start <= failures.last + RETRY_PERIOD);
-        self.by_addr
-            .iter()
-            .filter(|(_, failures)| failures.first + RETRY_PERIOD <= failures.last)
-            .map(|(addr, _)| *addr)
-            .collect()
+    pub(super) fn prune_and_list_stuck(&mut self, search_start: Instant) -> SortedSet<SocketAddr> {
+        let is_still_asking = |failures: &FailedDials| search_start <= failures.last + RETRY_PERIOD;
+        self.by_addr.retain(|_, failures| is_still_asking(failures));
+
+        let is_stuck = |failures: &FailedDials| failures.first + RETRY_PERIOD <= failures.last;
+        self.by_addr.iter().filter(|(_, failures)| is_stuck(failures)).map(|(addr, _)| *addr).collect()
     }
 }
 
@@ -61,10 +60,10 @@ mod tests {
 
         callers.note(addr, first);
         callers.note(addr, last - moment);
-        assert!(callers.stuck(last).is_empty());
+        assert!(callers.prune_and_list_stuck(last).is_empty());
 
         callers.note(addr, last);
-        assert!(callers.stuck(last + RETRY_PERIOD).contains(&addr));
-        assert!(callers.stuck(last + RETRY_PERIOD + moment).is_empty());
+        assert!(callers.prune_and_list_stuck(last + RETRY_PERIOD).contains(&addr));
+        assert!(callers.prune_and_list_stuck(last + RETRY_PERIOD + moment).is_empty());
     }
 }

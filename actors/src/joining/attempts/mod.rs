@@ -4,6 +4,10 @@
 //! - A node's *group* is the node and the members that it sees. A group that was never ready may have a *claim* to
 //!   *found* (create) the cluster, for example because it includes most of the seeds.
 //! - A *probe* in this file is a check of the node's readiness, such as a request for `/readyz`.
+//! - *Work* means keyed actors, singletons and jobs.
+//!
+//! Searches and the reports of peers update the [`Knowledge`]. The decision is derived from that knowledge whenever it
+//! is read, in [`Attempts::lock_and_decide`]. Once the node has joined a peer of its cluster, the decision is final.
 
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
@@ -55,7 +59,8 @@ impl JoinRequester {
     /// The rejoin file, which counts as a fixed source after all configured sources.
     pub(crate) const REJOIN_FILE: Self = Self::FixedSource(MAX_SOURCES);
 
-    /// Joins addresses outside of any search. The node does not remember them as seeds.
+    /// Joins addresses outside of any search. The node does not remember them as seeds. The index is arbitrary, because
+    /// the results of such a join are never recorded.
     pub(crate) const ONE_OFF: Self = Self::DynamicSource(0);
 }
 
@@ -97,13 +102,14 @@ struct FinishedSearch {
 }
 
 impl Attempts {
-    /// Locks the state, and updates the decision, which also depends on the time.
-    fn current(&self) -> MutexGuard<'_, AttemptsState> {
+    /// Locks the state, and updates the decision, which also depends on the time. A plain `lock` does not update it.
+    fn lock_and_decide(&self) -> MutexGuard<'_, AttemptsState> {
         let mut state = lock(&self.state);
         state.update_decision();
         state
     }
 
+    /// Adds a seed source, which makes the node search. The list counts as exact until a search looks up a host name.
     pub(crate) fn add_source(&self, requester: JoinRequester) {
         let mut state = lock(&self.state);
         state.decision = Decision::Searching;
@@ -119,7 +125,8 @@ impl Attempts {
         lock(&self.state).has_exact_names = true;
     }
 
-    /// Lets the node become ready although its seeds are unreachable or refuse it, once it has tried them.
+    /// Lets the node become ready although its seeds are unreachable or refuse it, once it has tried them. Has no
+    /// effect on a node that is joined.
     pub(crate) fn bootstrap(&self) {
         let mut state = lock(&self.state);
         state.knowledge.is_bootstrapped = !state.history.is_joined();
@@ -131,7 +138,7 @@ impl Attempts {
         let count_refusals = shared.core.config.count_refusals;
         let search_start = result.started_at;
 
-        let mut state = self.current();
+        let mut state = self.lock_and_decide();
         if let Some(previous) = state.searches.get(&requester) {
             result.keep_refusals(&previous.result, count_refusals);
         }
@@ -139,6 +146,7 @@ impl Attempts {
         state.untried_sources.remove(&requester);
         state.searching_since.get_or_insert_with(now);
 
+        // After the first join, the decision is final, and needs no further knowledge.
         if !state.history.was_joined {
             state.update_seeds(search_start, count_refusals);
             state.forget_outdated_reports(&view, count_refusals);
@@ -146,13 +154,13 @@ impl Attempts {
         }
         drop(state);
 
-        self.follow_absent_seeds(&shared.core, &view);
+        self.warn_of_absent_seeds(&shared.core, &view);
         self.publish(shared, &view);
     }
 
     /// Records that a searching peer has asked this node to dial it, and that the dial has failed.
     pub(crate) fn note_undialable_caller(&self, addr: SocketAddr) {
-        let mut state = self.current();
+        let mut state = self.lock_and_decide();
         if state.is_searching() {
             state.callers.note(addr, now());
         }
@@ -160,7 +168,7 @@ impl Attempts {
 
     /// Records that the application or its platform checks the readiness.
     pub(crate) fn note_readiness_check(&self) {
-        let mut state = self.current();
+        let mut state = self.lock_and_decide();
         if state.decision_at_first_probe.is_none() {
             state.decision_at_first_probe = Some(state.decision);
         }
@@ -173,7 +181,7 @@ impl Attempts {
     /// Returns whether the node must not host keyed actors or run singletons and jobs, because a probe waits for it to
     /// find its cluster. `has_pending_checks` is true if the node's other readiness checks block such work.
     pub(crate) fn is_barred_from_work(&self, has_pending_checks: bool) -> bool {
-        let state = self.current();
+        let state = self.lock_and_decide();
         let Some(decision_at_first_probe) = state.decision_at_first_probe else { return false };
         match state.decision {
             // The node may be cut off, in which case its shared values keep it unready.
@@ -185,12 +193,13 @@ impl Attempts {
     }
 
     pub(crate) fn decision(&self) -> Decision {
-        self.current().decision
+        self.lock_and_decide().decision
     }
 
     /// Returns whether the node was ready without a search, because its seeds cannot name another node.
     pub(crate) fn is_only_seed(&self) -> bool {
-        let state = self.current();
+        let state = self.lock_and_decide();
+        // A host name may list further nodes later.
         state.knowledge.seed_list != SeedList::MayLag
             && state.knowledge.is_only_seed()
             && !state.history.was_joined
@@ -213,12 +222,12 @@ impl Attempts {
 
     /// Returns true if the node has seeds, and has not found its cluster.
     pub(crate) fn is_searching(&self) -> bool {
-        self.current().is_searching()
+        self.lock_and_decide().is_searching()
     }
 
     /// Returns true if the node's group waits to found the cluster, or has yet to learn whether it may.
     pub(crate) fn may_be_founding(&self, view: &View) -> bool {
-        let state = self.current();
+        let state = self.lock_and_decide();
         let is_undecided =
             state.decision == Decision::Searching && state.knowledge.searched_for < UNDECIDED_GROUP_TIME;
         state.is_founding() || (is_undecided && view.alive_count() > 1)
@@ -232,7 +241,7 @@ impl Attempts {
     /// Returns why a node without peers is a cluster of its own. Returns `None` if the node has not found its
     /// cluster, or has lost its peers.
     pub(crate) fn basis_of_lone_node(&self) -> Option<Basis> {
-        let state = self.current();
+        let state = self.lock_and_decide();
         match state.decision {
             Decision::Found(_) if state.knowledge.is_bootstrapped => Some(Basis::Bootstrap),
             Decision::Found(basis) if !state.history.was_joined => Some(basis),
@@ -248,13 +257,15 @@ impl Attempts {
 
     /// Shortens the pause before a search, so that a decision at the end of the search period has current knowledge.
     pub(crate) fn shorten_pause(&self, pause: Duration) -> Duration {
-        let state = self.current();
+        let state = self.lock_and_decide();
+        // A decision that rests on the rejoin file may still be replaced.
         let is_final = state.decision.is_found() && state.decision != Decision::Found(Basis::RejoinFile);
         if is_final {
             return pause;
         }
-        let Some(period_start) = state.claiming_since.or(state.searching_since) else { return pause };
 
+        // A group with a claim waits for that claim to take effect. Any other group waits to give up.
+        let Some(period_start) = state.claiming_since.or(state.searching_since) else { return pause };
         let period = state.knowledge.wait_for_peers().unwrap_or(SEARCH_PERIOD);
         let period_end = period_start + period;
         if now() >= period_end {
@@ -288,6 +299,7 @@ impl AttemptsState {
             && matches!(self.decision, Decision::Searching | Decision::GaveUp)
     }
 
+    /// Measures how long the node has searched, and decides again. Does nothing once the node has joined.
     fn update_decision(&mut self) {
         if self.history.was_joined {
             return;
@@ -354,13 +366,14 @@ impl AttemptsState {
             // An explicit join is not repeated, so a refusal in its result would never end. It counts only if there
             // is nothing else.
             JoinRequester::Application => !self.has_seeds(),
+            // The members in the rejoin file are counted separately, in `Knowledge::former_members`.
             source => source != JoinRequester::REJOIN_FILE,
         }
     }
 
     /// Derives the knowledge about the seeds from the results. The latest search began at `search_start`.
     fn update_seeds(&mut self, search_start: Instant, count_refusals: bool) {
-        let stuck_callers = self.callers.stuck(search_start);
+        let stuck_callers = self.callers.prune_and_list_stuck(search_start);
         self.knowledge.seeds = merge_contacts(self.seed_results(), &stuck_callers, count_refusals);
 
         let rejoin_result = self.searches.get(&JoinRequester::REJOIN_FILE).map(|search| &search.result);
@@ -376,10 +389,12 @@ impl AttemptsState {
     /// Measures how long the group has had a claim to found the cluster. The latest search began at `search_start`.
     fn update_claim(&mut self, search_start: Instant) {
         let knows_all_seeds = self.untried_sources.iter().all(|source| *source == JoinRequester::REJOIN_FILE);
+        // A failed lookup alone does not restart the wait, which would otherwise never end with unreliable DNS.
+        let is_excused_by_lookup =
+            self.knowledge.has_contact(Contact::Unresolved) && !self.knowledge.is_group_refused();
         if knows_all_seeds && self.knowledge.founding_claim().is_some() {
             self.claiming_since.get_or_insert(search_start);
-        } else if self.knowledge.is_group_refused() || !self.knowledge.has_contact(Contact::Unresolved) {
-            // A failed lookup alone does not restart the wait, which would otherwise never end with unreliable DNS.
+        } else if !is_excused_by_lookup {
             self.claiming_since = None;
         }
 
@@ -401,6 +416,7 @@ fn merge_contacts<'a>(
     let mut contacts = Vec::new();
     for result in results {
         for (addr, mut contact) in result.contacts(count_refusals) {
+            // A stuck caller dials this node although no node can dial it, so it is running even if it seems silent.
             if stuck_callers.contains(&addr) {
                 contact = contact.min(Contact::OneWay);
             }
@@ -408,7 +424,7 @@ fn merge_contacts<'a>(
             *merged = contact.min(*merged);
         }
 
-        // A seed without an address counts once.
+        // A seed without an address cannot be merged with other seeds, so each one counts.
         contacts.extend(std::iter::repeat_n(Contact::Gone, result.unknown_names));
         contacts.extend(std::iter::repeat_n(Contact::Unresolved, result.unresolved_seeds));
     }

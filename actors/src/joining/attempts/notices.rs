@@ -36,7 +36,8 @@ impl Notice {
             let continues_alone = basis == Basis::OthersGone && view.alive_count() == 1;
             return continues_alone.then_some(Self::ContinuesAlone);
         }
-        if knowledge.has_untried_source || knowledge.awaits_report || knowledge.seed_list == SeedList::None {
+        let is_too_early_to_tell = knowledge.has_untried_source || knowledge.awaits_report;
+        if is_too_early_to_tell || knowledge.seed_list == SeedList::None {
             return None;
         }
 

@@ -2,7 +2,8 @@
 //!
 //! A node that is still searching for its cluster runs a *join check* with each peer that it joins. The peer *reports*
 //! whether it was ever ready, and whether it can dial the node's advertised address. Both facts affect the
-//! [decision](crate::joining::decision) whether the node has found its cluster.
+//! [decision](crate::joining::decision) whether the node has found its cluster. That decision reads only the node's
+//! `Knowledge`, so each change of the reports is copied there.
 
 use std::net::SocketAddr;
 
@@ -30,7 +31,8 @@ struct ReceivedReport {
     failure: Option<Accusation>,
 }
 
-/// A guard that delays the decision until a peer has reported.
+/// A guard that delays the decision until a peer has reported. Dropping it ends the check, with or without a
+/// report, and publishes the new join state.
 pub(crate) struct DueReport<'a> {
     node: &'a JoiningNode,
     addr: SocketAddr,
@@ -39,7 +41,7 @@ pub(crate) struct DueReport<'a> {
 impl<'a> DueReport<'a> {
     /// Returns `None` if the node needs no report, or is already waiting for one from `addr`.
     pub(crate) fn new(node: &'a JoiningNode, addr: SocketAddr) -> Option<Self> {
-        let mut state = node.attempts.current();
+        let mut state = node.attempts.lock_and_decide();
         if !state.is_searching() {
             return None;
         }
@@ -48,11 +50,11 @@ impl<'a> DueReport<'a> {
             return None;
         }
 
-        state.update_peers();
+        state.copy_reports_to_knowledge();
         Some(Self { node, addr })
     }
 
-    /// Records the report. `evidence` is called if the peer could not dial this node.
+    /// Records the report, and ends the check. `evidence` is called if the peer could not dial this node.
     pub(crate) fn receive(self, peer: NodeId, report: PeerReport, evidence: impl FnOnce() -> Evidence) {
         let failure = (report.dial == Dial::Failed).then(|| Accusation {
             by: peer.shared_name().clone(),
@@ -66,10 +68,14 @@ impl<'a> DueReport<'a> {
         // A peer that is too busy to dial does not withdraw its earlier failure.
         let has_failed_before =
             received.get(&self.addr).is_some_and(|earlier| earlier.peer == peer && earlier.failure.is_some());
-        if has_failed_before && report.dial == Dial::Unknown {
-            return;
+        let keeps_earlier_failure = has_failed_before && report.dial == Dial::Unknown;
+        if !keeps_earlier_failure {
+            received.insert(self.addr, ReceivedReport { peer, report, failure });
         }
-        received.insert(self.addr, ReceivedReport { peer, report, failure });
+        drop(state);
+
+        // The guard's destructor takes the lock again, and passes the report on to the decision.
+        drop(self);
     }
 }
 
@@ -77,7 +83,7 @@ impl Drop for DueReport<'_> {
     fn drop(&mut self) {
         let mut state = lock(&self.node.attempts.state);
         state.reports.due.remove(&self.addr);
-        state.update_peers();
+        state.copy_reports_to_knowledge();
         drop(state);
 
         self.node.attempts.publish(&self.node.shared, &self.node.core.view());
@@ -88,7 +94,7 @@ impl Attempts {
     /// Returns the status that this node reports to its peers. A refusal of another peer is not passed on, because
     /// two nodes would then keep each other refused.
     pub(crate) fn own_status(&self) -> PeerStatus {
-        let state = self.current();
+        let state = self.lock_and_decide();
         if state.decision.is_found() {
             PeerStatus::WasReady
         } else if state.has_seeds() && state.knowledge.has_contact(Contact::Refuses) {
@@ -98,9 +104,10 @@ impl Attempts {
         }
     }
 
-    /// Returns whether a dial by a peer with this `status` could change the decision.
+    /// Returns whether a dial by a peer with this `status` could change the decision. One successful dial is enough,
+    /// except that the dial of a peer that was ready overrules those of the other peers.
     pub(crate) fn needs_dial(&self, status: PeerStatus) -> bool {
-        let state = self.current();
+        let state = self.lock_and_decide();
         let has_succeeded = state.knowledge.best_dial() == Dial::Succeeded;
         state.is_searching() && (status == PeerStatus::WasReady || !has_succeeded)
     }
@@ -119,21 +126,27 @@ impl Attempts {
 }
 
 impl AttemptsState {
-    fn update_peers(&mut self) {
+    fn copy_reports_to_knowledge(&mut self) {
         self.knowledge.peers = self.reports.received.values().map(|received| received.report).collect();
         self.knowledge.awaits_report = !self.reports.due.is_empty();
     }
 
     /// Forgets the reports of former members. A seed's report of a failed dial is kept while that seed may be running.
     pub(super) fn forget_outdated_reports(&mut self, view: &View, count_refusals: bool) {
-        let may_be_running =
+        let is_member = |peer: &NodeId| {
+            view.get(peer.name()).is_some_and(|member| member.id == *peer && member.state.is_present())
+        };
+        let may_be_running_seed =
             |addr| self.searches.values().any(|search| search.result.may_be_running(addr, count_refusals));
-        self.reports.received.retain(|addr, ReceivedReport { peer, failure, .. }| {
-            let is_member =
-                view.get(peer.name()).is_some_and(|member| member.id == *peer && member.state.is_present());
-            is_member || (failure.is_some() && may_be_running(*addr))
+
+        self.reports.received.retain(|addr, received| {
+            if is_member(&received.peer) {
+                return true;
+            }
+            // A node that cannot be dialled loses its peers, which must not erase the evidence of that fault.
+            received.failure.is_some() && may_be_running_seed(*addr)
         });
-        self.update_peers();
+        self.copy_reports_to_knowledge();
     }
 }
 

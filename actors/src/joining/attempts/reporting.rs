@@ -2,6 +2,9 @@
 //!
 //! The state also shows whether the node is *unreachable*, which means that peers have failed to dial it, or that their
 //! probes do not arrive. An [`Accusation`] holds the evidence for that.
+//!
+//! A node that has not found its cluster asks each peer that it joins for a *report*, which states whether that
+//! peer was ever ready, and whether it can dial the node.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -46,7 +49,7 @@ impl JoinHistory {
 
 impl Attempts {
     pub(crate) fn state(&self, view: &View) -> JoinState {
-        let state = self.current();
+        let state = self.lock_and_decide();
         match state.unreachability() {
             Some(why) if !view.local().state.is_gone() => JoinState::Unreachable { why },
             _ => state.join_state(view),
@@ -66,7 +69,8 @@ impl Attempts {
         state.history.is_unreachable = state.unreachability().is_some();
     }
 
-    /// Reports the changes of the join state to subscribers and to the log.
+    /// Takes account of the members in `view`, and reports the changes of the join state to subscribers and to the log.
+    /// Also begins or ends the node's [withdrawal](Self::update_withdrawal).
     pub(crate) fn publish(&self, shared: &NodeShared, view: &View) {
         let mut state = lock(&self.state);
         let has_peers = view.alive_count() > 1 && !view.local().state.is_gone();
@@ -94,7 +98,7 @@ impl Attempts {
 
     /// Lets peers declare this node dead for as long as the running cluster cannot dial it.
     fn update_withdrawal(&self, shared: &NodeShared) {
-        let state = self.current();
+        let state = self.lock_and_decide();
         let is_withdrawn = state.decision == Decision::Refused
             && state.knowledge.is_undialable()
             && state.knowledge.has_peer(PeerStatus::WasReady);
@@ -102,7 +106,8 @@ impl Attempts {
         drop(state);
 
         if was_withdrawn && !is_withdrawn {
-            // An empty update raises the incarnation. If the inbox is full, the next push/pull leads to a refutation.
+            // Peers may list this node as dead by now. An empty update raises the incarnation, which overrides that. If
+            // the inbox is full, the next push/pull leads to a refutation.
             let (reply, _) = oneshot::channel();
             let empty_update = ToState::Update { update: Box::default(), reply };
             let _ = shared.mailboxes.state.command(empty_update);
@@ -110,7 +115,7 @@ impl Attempts {
     }
 
     fn publish_reachability(&self, core: &Core) {
-        let mut state = self.current();
+        let mut state = self.lock_and_decide();
         let evidence = state.unreachability();
         let is_unreachable = evidence.is_some();
         if is_unreachable == state.history.is_unreachable {
@@ -140,7 +145,7 @@ impl Attempts {
             return;
         }
 
-        let mut state = self.current();
+        let mut state = self.lock_and_decide();
         let health = state.health(core, view);
         let Some(notice) = Notice::of(state.decision, &state.knowledge, &health, view) else { return };
         if state.history.was_joined {
@@ -155,8 +160,9 @@ impl Attempts {
         }
     }
 
+    /// Records the join state in the history, and publishes it if it has changed.
     fn publish_join_state(&self, core: &Core, view: &View) {
-        let mut state = self.current();
+        let mut state = self.lock_and_decide();
         // A peer's report that is due may be about to end the search.
         if state.is_searching() && state.knowledge.awaits_report {
             return;
@@ -196,8 +202,9 @@ impl Attempts {
 }
 
 impl AttemptsState {
+    /// Records that the node has joined its cluster, which ends its search.
     fn note_join(&mut self, core: &Core, members: usize) {
-        // The errors would be misleading if the node became isolated later.
+        // The errors of the searches would be misleading if the node became isolated later.
         self.searches.clear();
         self.history.was_joined = true;
         self.knowledge.is_bootstrapped = false;
@@ -228,7 +235,7 @@ impl AttemptsState {
         }
 
         // The node is ready, but alone. Unless it is the first node of its cluster, it is presented like a node that
-        // has lost its peers.
+        // has lost its peers. `was_joined` is what makes an `Alone` with failed seeds count as ready.
         let failed: Vec<_> = self.all_results().flat_map(|result| result.failed_seeds.clone()).collect();
         let is_first_node = matches!(basis, Basis::NoSeeds | Basis::MostSeeds)
             && failed.is_empty()
@@ -237,6 +244,8 @@ impl AttemptsState {
         JoinState::Alone { failed, was_joined: self.history.was_joined || !is_first_node }
     }
 
+    /// Returns the state of a node that has not found its cluster. That is `Joining` while the outcome is still open,
+    /// and otherwise `Alone` with the errors that keep the node from joining.
     fn unready_state(&self) -> JoinState {
         let awaits_first_report =
             self.knowledge.awaits_report && self.history.state == Some(JoinState::Joining);
@@ -245,6 +254,7 @@ impl AttemptsState {
         }
 
         let mut failed: Vec<_> = self.all_results().flat_map(|result| result.obstacles()).collect();
+        // If a seed refuses this node itself, the list already has that more direct reason.
         if let Some(refused_peer) = self.reports.refused_peer()
             && !self.knowledge.has_contact(Contact::Refuses)
         {

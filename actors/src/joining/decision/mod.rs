@@ -84,7 +84,8 @@ pub(crate) enum PeerStatus {
     WasReady = 2,
 }
 
-/// The result of a peer's attempt to dial this node's advertised address. The numbers are sent in join checks.
+/// The result of a peer's attempt to dial this node's advertised address. The numbers are sent in join checks. Among
+/// several results, the greatest counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Dial {
     /// The peer cannot be asked, or had no free stream.
@@ -141,6 +142,7 @@ pub(crate) fn decide(previous: Decision, knowledge: &Knowledge) -> Decision {
             Some(Decision::Found(basis)) => Decision::Found(basis),
             _ => previous,
         },
+        // `NoSeeds` is not final, because the application may still call `join`.
         Decision::Found(Basis::NoSeeds) | Decision::Searching | Decision::Refused | Decision::GaveUp => {
             evaluate(knowledge).unwrap_or(previous)
         }
@@ -151,6 +153,7 @@ pub(crate) fn decide(previous: Decision, knowledge: &Knowledge) -> Decision {
 
 /// Applies the first rule that matches. Returns `None` if the decision must wait for reports that are due.
 fn evaluate(knowledge: &Knowledge) -> Option<Decision> {
+    // These rules need no further reports. A node without seed sources searches only after a failed `join`.
     let has_nothing_to_find = knowledge.seed_list == SeedList::None
         && (knowledge.seeds.contains(&Contact::Admits) || knowledge.is_only_seed());
     if has_nothing_to_find {
@@ -163,6 +166,7 @@ fn evaluate(knowledge: &Knowledge) -> Option<Decision> {
         return Some(Decision::Found(Basis::Bootstrap));
     }
 
+    // A ready peer that has not confirmed the address suffices only if no report shows that the address is broken.
     if knowledge.awaits_report {
         return None;
     }
@@ -173,6 +177,7 @@ fn evaluate(knowledge: &Knowledge) -> Option<Decision> {
         return Some(Decision::Found(Basis::ReadyPeer));
     }
 
+    // No peer was ever ready. The group may found the cluster, but only after it has tried all sources.
     if knowledge.has_untried_source {
         return Some(Decision::Searching);
     }
@@ -185,6 +190,7 @@ fn evaluate(knowledge: &Knowledge) -> Option<Decision> {
         return Some(Decision::Found(claim.basis));
     }
 
+    // A seed that hangs up may belong to the running cluster, so the node does not give up on it.
     if knowledge.searched_for < SEARCH_PERIOD || knowledge.has_contact(Contact::HangsUp) {
         Some(Decision::Searching)
     } else if knowledge.former_members.is_empty() {
@@ -227,6 +233,7 @@ impl Knowledge {
         let contacts = if uses_rejoin_file { &self.former_members } else { &self.seeds };
         let count = |wanted| contacts.iter().filter(|contact| **contact == wanted).count();
 
+        // The group has `reached` the seeds that this node can dial. It also holds those that can only dial this node.
         let mut total = contacts.len();
         let mut reached = count(Contact::Own) + count(Contact::Admits);
         if uses_rejoin_file {
@@ -237,7 +244,8 @@ impl Knowledge {
         let held = reached + count(Contact::OneWay);
 
         if held * 2 > total {
-            // A node that cannot dial its peers may be the broken one, so it lets them go first.
+            // The claim is immediate only if the list is complete, and the majority needs no one-way peers. A node that
+            // cannot dial its peers may be the broken one, so it lets them found the cluster first.
             let is_certain = self.seed_list == SeedList::Exact && reached * 2 > total;
             let default_wait = if is_certain { Duration::ZERO } else { SEARCH_PERIOD };
             let wait = self.wait_for_peers().unwrap_or(default_wait);
@@ -287,6 +295,7 @@ impl Knowledge {
         self.peers.iter().any(|peer| peer.status == status)
     }
 
+    /// Returns whether no seed leads to another node. That includes an empty list.
     pub(crate) fn is_only_seed(&self) -> bool {
         self.seeds.iter().all(|seed| *seed == Contact::Own)
     }

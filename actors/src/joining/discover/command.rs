@@ -98,6 +98,7 @@ async fn wait_for_output(child: &mut Child) -> io::Result<Vec<u8>> {
 async fn read_limited(stream: Option<impl AsyncRead + Unpin>, max_size: usize) -> io::Result<Vec<u8>> {
     let mut output = Vec::new();
     if let Some(stream) = stream {
+        // One byte more than the limit reveals an output that is too large.
         stream.take(max_size as u64 + 1).read_to_end(&mut output).await?;
     }
     if output.len() > max_size {

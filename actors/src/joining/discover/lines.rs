@@ -54,6 +54,7 @@ impl Lines {
                         let message = format!("line {line_number}: {error}");
                         invalid_seeds.push(InvalidSeed { line, message });
                     }
+                    // The list of invalid seeds is full.
                     Err(_) => {}
                 }
             }

@@ -167,7 +167,10 @@ impl_fixed_source!(SocketAddr, seeds_of_addr);
 ///
 /// The node's [`Resolver`](crate::Resolver) looks up the name again for each search.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FromDns([String; 1]);
+pub struct FromDns(
+    /// The name as a fixed list of one seed, which is itself a source.
+    [String; 1],
+);
 
 impl FromDns {
     /// Creates a seed source that resolves the DNS name `name`.

@@ -2,6 +2,9 @@
 //!
 //! One such round is a *search*. [`SearchPace`] sets the pauses between the searches. In addition, the task reconnects
 //! quickly to seeds that have left or failed, whenever its [`SeedWatch`] requests that.
+//!
+//! The searches continue for as long as the node runs. The node itself counts as *searching* only until it has
+//! [found its cluster](crate::joining::decision).
 
 use std::cell::Cell;
 use std::io;
@@ -10,6 +13,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use memberlist_protocol::membership::View;
 use memberlist_protocol::snapshot::Peer;
 use rand::rngs::Xoshiro256PlusPlus;
 use tokio::sync::Mutex;
@@ -28,7 +32,7 @@ use crate::joining::{join, seed};
 use crate::metrics::{DropReason, increment};
 use crate::public_types::errors::Refusal;
 use crate::public_types::{JoinError, Joined};
-use crate::runtime::{Core, LogLine, Subject, ThreadError, log, logs};
+use crate::runtime::{Core, Follower, LogLine, Subject, ThreadError, log, logs};
 
 /// The minimum timeout of one attempt to reconnect to a seed that has left or failed. The timeout is short,
 /// so that an unresponsive host does not delay the next attempt. If a seed needs more time than this, the
@@ -89,7 +93,7 @@ impl SeedSource {
 pub(crate) struct RunningSource {
     name: Arc<str>,
     query_timeout: Duration,
-    /// Overrides `Config::discover_interval` for this source.
+    /// Overrides `Config::discover_interval` for this source. With zero, a node that has joined does not search.
     interval: Option<Duration>,
     seeds: SourceSeeds,
     /// Whether the node may still log that all of this source's seeds point to the local node.
@@ -169,28 +173,42 @@ async fn search_repeatedly(
             let search = search_once(node, source, requester);
             (is_name_taken, ()) = tokio::join!(search, join::check_members(node));
         }
-
-        // Peers do not prove that the node has found its cluster, because they may be looking for the same seeds. The
-        // node then keeps searching often, like a node that is refused.
-        let progress = Progress::of(&views.see());
-        let is_searching_with_peers = progress == Progress::Joined && node.attempts.is_searching();
-        let needs_short_pause = is_searching_with_peers || (is_name_taken && progress != Progress::Left);
-        let next_pause = pace.pause(if needs_short_pause { Progress::Refused } else { progress });
-
-        let progress_change = views.until(|view| Progress::of(view) != progress);
-        let Some(pause) = next_pause else {
-            let _ = progress_change.await;
-            is_search_due = false;
-            continue;
-        };
-        let pause = node.attempts.shorten_pause(pause);
-        let has_pause_elapsed = timeout(pause, progress_change).await.is_err();
-
-        // A searching node also searches after a membership change, because the new member may be a seed. If a peer's
-        // report has ended the search in the meantime, the short pause no longer applies.
-        let was_pause_only_for_search = is_searching_with_peers && !is_name_taken;
-        is_search_due = node.attempts.is_searching() || (has_pause_elapsed && !was_pause_only_for_search);
+        is_search_due = pause_between_searches(node, &mut views, &mut pace, is_name_taken).await;
     }
+}
+
+/// Waits until the next pause is over, or until the node's [`Progress`] changes. Returns whether a search is then due.
+/// If not, the caller begins a new pause. `is_name_taken` is the result of the latest search.
+async fn pause_between_searches(
+    node: &JoiningNode,
+    views: &mut Follower<View>,
+    pace: &mut SearchPace,
+    is_name_taken: bool,
+) -> bool {
+    // Peers do not prove that the node has found its cluster, because they may be looking for the same seeds. The
+    // node then keeps searching often, like a node that is refused.
+    let progress = Progress::of(&views.see());
+    let is_searching_with_peers = progress == Progress::Joined && node.attempts.is_searching();
+    let needs_short_pause = is_searching_with_peers || (is_name_taken && progress != Progress::Left);
+    let next_pause = pace.pause(if needs_short_pause { Progress::Refused } else { progress });
+
+    let progress_change = views.until(|view| Progress::of(view) != progress);
+    let Some(pause) = next_pause else {
+        // No search is scheduled while the progress stays as it is.
+        let _ = progress_change.await;
+        return false;
+    };
+    let pause = node.attempts.shorten_pause(pause);
+    let has_pause_elapsed = timeout(pause, progress_change).await.is_err();
+
+    // A searching node also searches after a membership change, because the new member may be a seed.
+    if node.attempts.is_searching() {
+        return true;
+    }
+    // If the node has found its cluster during a pause that was short only because it was searching, a regular pause
+    // follows.
+    let is_pause_outdated = is_searching_with_peers && !is_name_taken;
+    has_pause_elapsed && !is_pause_outdated
 }
 
 /// Queries a seed source once, and joins the seeds that are not yet members. Returns true if a seed rejected
@@ -210,6 +228,7 @@ async fn search_once(node: &Arc<JoiningNode>, source: &RunningSource, requester:
             let peers: Vec<_> =
                 peers.iter().filter(|peer| !node.shared.is_declared_gone(&peer.name)).cloned().collect();
             if peers.is_empty() {
+                // Record an empty search, because the node's readiness waits for a result from each source.
                 node.attempts.record(&node.shared, requester, SearchResult::new());
                 return false;
             }
@@ -252,6 +271,7 @@ async fn reconnect_quickly(
     requester: JoinRequester,
     rng: Xoshiro256PlusPlus,
 ) {
+    // A zero interval turns off all searches after the node has joined.
     if node.core.config.discover_interval.is_zero() {
         return;
     }
@@ -261,6 +281,7 @@ async fn reconnect_quickly(
         join::retry_seeds(node.clone(), &seeds, JoinRequester::ONE_OFF, retry_timeout(&node.core)).await;
     };
     let retry = async || retry_lost_seeds(node, source, requester).await;
+    // The first future acts if this node is the restarted seed, and the second if this node has lost a seed.
     tokio::join!(
         source.watch.join_former_peers(node, join_former_peer),
         source.watch.run(&node.core, rng, retry),
@@ -329,6 +350,7 @@ async fn query_thread(core: &Core, source: &RunningSource, thread: &Mutex<Source
     }
 }
 
+/// Records a search that has failed because the source could not list its seeds, and logs the error.
 fn report_source_error(
     node: &JoiningNode,
     source: &RunningSource,
@@ -352,6 +374,7 @@ fn report_source_error(
     );
 }
 
+/// Logs the outcome of a search. Also records a search without seeds, which the join itself does not record.
 fn report_outcome(
     node: &JoiningNode,
     source: &RunningSource,
@@ -366,7 +389,6 @@ fn report_outcome(
         Err(JoinError::Stopped) => {}
         Err(error) => {
             if *error == JoinError::NoSeeds {
-                // If the source lists no seeds, there is nothing to search for until the next query.
                 node.attempts.record(&node.shared, requester, SearchResult::new());
             }
             log_failed_join(node, source, error);

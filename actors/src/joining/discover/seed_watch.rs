@@ -67,7 +67,7 @@ pub(super) struct SeedWatch {
 
 impl SeedWatch {
     /// Records which members a seed search found at the source's addresses. If the search found no members,
-    /// the previously recorded members are kept.
+    /// the previously recorded members are kept. A source with more than [`MAX_ADDRS`] addresses is not watched.
     pub(super) fn update(&self, view: &View, addrs: &SortedSet<SocketAddr>, reached: &[NodeId]) {
         if addrs.len() > MAX_ADDRS {
             self.seed_names.borrow_mut().clear();
@@ -87,6 +87,7 @@ impl SeedWatch {
     /// Returns true if all of this source's recorded seed members are suspect, dead or departed. Returns
     /// false if no member is recorded. Also returns false if this node has left the cluster.
     fn are_all_missing(&self, view: &View) -> bool {
+        // A flapping member is *on probation*, and is listed as dead although it is running.
         let is_running = |name: &Name| {
             view.is_on_probation(name) || view.get(name).is_some_and(|seed| seed.state == MemberState::Alive)
         };
@@ -101,7 +102,8 @@ impl SeedWatch {
         let interval = retry_interval(view);
         let has_shortest_interval = interval == RETRY_INTERVAL;
 
-        // A crashed seed may have restarted while its peers were detecting the crash.
+        // A crashed seed may have restarted while its peers were detecting the crash, so the first three members dial a
+        // suspect immediately.
         if has_shortest_interval && self.seed_names.borrow().iter().any(is_suspect) {
             return Duration::ZERO;
         }
@@ -170,6 +172,7 @@ impl SeedWatch {
             }
 
             next_retry = Instant::now() + retry_interval(&views.see());
+            // If the exchange makes the seed a member again, the next iteration returns, and the count is irrelevant.
             let has_reached_seed = retry().await;
             if has_reached_seed {
                 futile_exchanges += 1;
@@ -185,6 +188,7 @@ impl SeedWatch {
 /// 10 per second. Every member takes part, because the first three may be configured with different seeds.
 fn retry_interval(view: &View) -> Duration {
     let rank = view.rank(&view.local().id).unwrap_or(0);
+    // The ranks 0, 1, 2, 3 and 4 give the multiples 1, 1, 1, 2 and 3.
     let multiple = rank.saturating_sub(1).max(1);
     RETRY_INTERVAL.saturating_mul(u32::try_from(multiple).unwrap_or(u32::MAX))
 }

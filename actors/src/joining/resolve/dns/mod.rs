@@ -238,6 +238,7 @@ impl Resolution {
             response = &mut ipv4_query => (response, ipv6_query),
             response = &mut ipv6_query => (response, ipv4_query),
         };
+        // If the first family has failed, the second is the only chance, and gets its full time.
         let second_response = if first_response.is_ok() {
             timeout(SECOND_FAMILY_TIMEOUT, second_query).await.unwrap_or(Ok(Vec::new()))
         } else {

@@ -107,6 +107,7 @@ async fn race_with_fallbacks(
         return slow_query.await;
     }
 
+    // A fallback server has responded that the name does not exist, but the slow server may still know it.
     match timeout(NOT_FOUND_GRACE_PERIOD, slow_query).await {
         Ok(Ok(records)) => Ok(records),
         Ok(Err(_)) => Err(fallback_error),

@@ -47,6 +47,7 @@ impl Setup {
         }
 
         let mut names = self.with_search_domains(&name);
+        // A name with at least `ndots` dots, and so with more than `ndots` labels, is first tried as it is.
         let tries_plain_name_first =
             usize::from(name.num_labels()) > self.options.ndots || name.is_localhost();
         let mut plain_name = name;
