@@ -52,6 +52,7 @@ impl ClientStreams {
     pub(crate) fn closing(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut phase = self.phase.follow();
         let is_opened_before_shutdown = *phase.borrow() == Phase::Serving;
+        // Each stream gets its own point within the spreading period. The addition wraps around.
         let position = self.next_position.fetch_add(GOLDEN_STEP, Relaxed);
         let fraction = f64::from(position) / f64::from(u32::MAX);
 
@@ -73,7 +74,8 @@ impl ClientStreams {
         }
     }
 
-    /// Ends the open streams one after the other, so that all are closed at `end`.
+    /// Ends the open streams one after the other, so that all are closed at `end`. If too little time remains, this
+    /// does nothing, and the streams end together in [`close_all`](Self::close_all).
     pub(super) fn spread_until(&self, end: Instant) {
         let remaining = end.saturating_duration_since(now());
         if remaining > 2 * CLOSING_TIME {
@@ -89,6 +91,8 @@ impl ClientStreams {
 
     /// Ends the remaining streams, and gives them time to close their connections.
     pub(super) async fn close_all_and_wait(&self) {
+        // A stream stops following as soon as it is told to end, so check first. Each stream then gets at least
+        // `CLOSING_TIME`.
         let mut has_streams = self.phase.has_followers();
         let deadline = now() + REACTION_TIMEOUT;
         self.close_all();

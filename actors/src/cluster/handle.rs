@@ -167,7 +167,7 @@ impl HandleNode {
         }
     }
 
-    /// Begins the shutdown. Returns the earlier start if it has begun before.
+    /// Begins the shutdown, and returns `None`. If the shutdown has begun before, keeps and returns that start.
     pub(super) fn begin_shutdown(&self) -> Option<ShutdownStart> {
         let start = self.losses_until_now();
         let mut earlier_start = None;
@@ -181,7 +181,8 @@ impl HandleNode {
         earlier_start
     }
 
-    /// Returns the current counters and queue lengths.
+    /// Returns the current counters and queue lengths. The gauges of overdue jobs and of member states are updated
+    /// here.
     pub(crate) fn metrics(&self) -> Metrics {
         self.core.counters.schedules.update_overdue(self.network.time_of_day());
         let mut metrics = self.core.counters.read();

@@ -270,6 +270,7 @@ impl Peer {
     /// local setting is returned. Applications should rely on that setting rather than call this method.
     #[doc(hidden)]
     pub fn max_ordered(&self) -> usize {
+        // The main connection of a link carries the ordered messages.
         let local_max = Limits::of(&self.node.core.config).over(Carrier::Main);
         let peer_limits = self.node.links.get(self.id()).and_then(|link| link.limits());
         let Some(peer_limits) = peer_limits else { return local_max };

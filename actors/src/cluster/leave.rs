@@ -35,6 +35,7 @@ pub(crate) fn time_before_leave(within: Duration) -> Duration {
 }
 
 impl HandleNode {
+    /// Runs the leave on the node's thread, and meanwhile logs what it waits for.
     pub(crate) async fn leave(self: &Arc<Self>, within: Duration) -> Result<LeaveReport, Stopped> {
         let _leaving = self.life.begin_leave();
 
@@ -61,6 +62,7 @@ impl HandleNode {
         self.notify_before_leave(time_before_leave(within)).await;
 
         // Accepted work may still send requests and write to shared maps, so it precedes the other steps.
+        // New messages, and later also writes, are refused until the guards are dropped at the end of this function.
         let _messages_refused = self.core.intake.refuse();
         let reserved_time = half_of_time_until(deadline).min(MAX_RESERVED_TIME);
         let work_deadline = deadline - reserved_time;
@@ -68,6 +70,8 @@ impl HandleNode {
         let unforwarded = self.flush_recipients(work_deadline).await;
 
         let (_writes_refused, lost_maps) = self.replicas.hand_over(half_of_time_until(deadline)).await;
+
+        // A node without peers has nobody to notify, so its leave counts as announced even without recipients.
         let view = self.core.view();
         let is_alone = view.alive().all(|member| member.id == view.local().id);
 
@@ -78,6 +82,7 @@ impl HandleNode {
         let recipient_count = self.announce_leave(deadline).await;
         let is_announced = recipient_count.is_some_and(|count| count > 0 || is_alone);
 
+        // The counters cover the node's whole life, so subtract the baseline.
         let states = self.core.counters.keyed.state_counts();
         let unhandled = self.report_unhandled() + self.core.intake.lost() - baseline.lost_messages;
         let lost_states = self.report_lost_states(states, baseline.states.lost, &lost_maps);
@@ -106,6 +111,7 @@ impl HandleNode {
     /// Waits for the handlers, and for the uploads that have already begun. Later uploads do not count, because a
     /// steady series of uploads must not prolong the leave.
     async fn finish_work(&self, deadline: Instant) {
+        // IDs only grow, so all transfers that have begun have a lower ID than this.
         let first_later_transfer = self.core.next_id();
 
         let wait = self.core.waits.begin("the handlers of accepted messages".to_owned());
@@ -176,8 +182,8 @@ impl HandleNode {
             let _ = timeout_at(deadline.into(), push_pull_before_leave(&self.shared)).await;
         }
 
-        // Messages for the application may cross the leave message. Their senders close the connections when they
-        // have received the refusals.
+        // Messages for the application may cross the leave message, and are refused. Wait until their senders have
+        // received the refusals, which they show by closing their connections.
         if self.core.intake.has_handlers() {
             let close_deadline = deadline.min(after(self.core.config.probe_timeout));
             wait_while(close_deadline, || self.inbounds.has_connections(&self.core)).await;
@@ -216,6 +222,7 @@ impl HandleNode {
     /// Logs and returns the number of keyed actor states that the leave has lost or has not handed off.
     fn report_lost_states(&self, states: StateCounts, lost_before: u64, lost_maps: &[String]) -> u64 {
         let node = self.core.logs.node();
+        // `held` counts the states that are still on this node, and that end with it.
         let StateCounts { lost, held, .. } = states;
         if held > 0 {
             tracing::warn!(%node, states = held, "leaving without handing off keyed actor states because their thread is blocked");

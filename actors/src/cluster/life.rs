@@ -67,6 +67,7 @@ pub(crate) struct ShutdownStart {
 }
 
 impl Life {
+    /// Moves forward to `phase`. A phase of the startup is also recorded if a leave or a shutdown has already begun.
     pub(super) fn advance(&mut self, phase: Phase) {
         self.phase = self.phase.max(phase);
         if !phase.is_ending() {
@@ -79,6 +80,7 @@ impl Latest<Life> {
     /// Enters `phase`, unless the replica is already past it.
     pub(crate) fn advance(&self, phase: Phase) {
         // Every readiness probe calls this method, and `modify` would wake all tasks that wait for a change.
+        // `startup` never passes `Serving`, so this shortcut applies only to the phases of the startup.
         let is_reached = self.borrow().startup >= phase;
         if !is_reached {
             self.modify(|life| life.advance(phase));
@@ -119,6 +121,7 @@ impl Drop for LeaveInProgress<'_> {
         self.life.modify(|life| match &mut life.phase {
             Phase::Leaving { calls: 1 } => life.phase = life.startup,
             Phase::Leaving { calls } => *calls -= 1,
+            // A shutdown has begun, and is never undone.
             _ => {}
         });
     }

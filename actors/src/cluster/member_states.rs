@@ -64,7 +64,8 @@ impl HandleNode {
 /// Sets all gauges to 0, and makes room for new names.
 fn reset(gauges: &mut MemberGauges) {
     for by_name in gauges.values_mut() {
-        if by_name.len() > MAX_RETAINED_NAMES - MAX_REPORTED_NAMES {
+        let has_room_for_new_names = by_name.len() <= MAX_RETAINED_NAMES - MAX_REPORTED_NAMES;
+        if !has_room_for_new_names {
             // Forget the members that the previous snapshot already reported as 0.
             by_name.retain(|_, gauge| *gauge > 0);
         }
@@ -91,6 +92,7 @@ fn report_dead_members(gauges: &mut MemberGauges, view: &View) {
         return;
     }
 
+    // A member on probation is listed as dead, but is running. It is reported as flapping instead.
     let mut dead: Vec<_> = view
         .all()
         .filter(|member| member.state == MemberState::Dead && !view.is_on_probation(member.name()))

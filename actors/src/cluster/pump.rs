@@ -46,7 +46,8 @@ impl Stream for Events {
                 }
             };
 
-            // The latest snapshot may already cover events that are still in the queue. Those events are skipped.
+            // The latest snapshot may already cover events that are still in the queue. Those events are skipped. A
+            // queued snapshot is skipped only if it is older, and otherwise becomes the latest snapshot.
             let is_snapshot = matches!(event, MemberEvent::Snapshot(_));
             if is_snapshot && event.rev() >= self.snapshot_rev {
                 self.snapshot_rev = event.rev();
@@ -70,6 +71,7 @@ pub(crate) async fn pump_events(mut events: Events, subscriber: Recipient<Member
     while let Some(event) = poll_fn(|cx| Pin::new(&mut events).poll_next(cx)).await {
         // `send` completes when the event has been handled, so the mailbox holds one event at a time.
         let result = subscriber.send(event).await;
+        // An error alone is not final, because a supervised actor keeps its mailbox after a panic.
         if result.is_err() && !subscriber.connected() {
             return;
         }

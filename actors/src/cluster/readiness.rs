@@ -1,5 +1,8 @@
 //! Decides whether a replica is *ready* for the requests of clients, and whether it is *eligible* for work, which
 //! means keyed actors, singletons and jobs.
+//!
+//! Both depend on the replica's [`Phase`], on whether its node has joined, and on the application's readiness checks.
+//! Most checks must pass before the replica gets work. The others wait for that work to arrive.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -40,7 +43,8 @@ pub fn phase_changed(cluster: &Cluster) -> impl Future<Output = ()> + Send + use
 }
 
 /// Returns the same as [`Cluster::readiness`], but does not end the application's startup. If
-/// `awaits_startup` is set, the replica is not ready until that startup is over.
+/// `awaits_startup` is set, the replica is not ready until that startup is over. This runs the pending checks, and logs
+/// the progress.
 pub fn readiness(cluster: &Cluster, awaits_startup: bool) -> Readiness {
     let phase = cluster.node().phase();
     if phase == Phase::Stopped {
@@ -59,7 +63,8 @@ pub fn readiness(cluster: &Cluster, awaits_startup: bool) -> Readiness {
     if awaits_startup && phase == Phase::Starting {
         awaited.push(STARTUP.to_owned());
     }
-    // While the replica is ineligible, a check that needs work would pass without the work.
+    // The checks that wait for work run last. An ineligible replica has no work to wait for, so they would pass too
+    // early.
     if awaited.is_empty() {
         awaited = checks.run(CheckStage::AfterWork);
     }
@@ -76,6 +81,7 @@ fn log_progress(cluster: &Cluster, phase: Phase, awaited: &[String]) {
     }
 
     if awaited.is_empty() {
+        // A caller that does not await the startup gets here while the application is still starting.
         if phase != Phase::Starting {
             *progress = CheckProgress::WasReady;
             let uptime = Duration::from_millis(cluster.node().core.clock.read());
@@ -106,7 +112,8 @@ pub(super) fn begin_serving(cluster: &Cluster) {
 }
 
 /// Returns whether the node should get keys, singletons and jobs. This runs no application code, so any thread may call
-/// it. If readiness checks are pending, they are polled in the background from now on.
+/// it. If readiness checks are pending, they are polled in the background from now on. If the node is eligible, its
+/// startup counts as over from now on.
 pub fn eligibility(cluster: &Cluster) -> Eligibility {
     let eligibility = peek_eligibility(cluster);
     if eligibility == Eligibility::Eligible {
@@ -158,13 +165,14 @@ fn start_polling(cluster: &Cluster) {
     }
     let poller = Poller { cluster: cluster.downgrade(), is_polling: is_polling.clone() };
 
-    // The poller gets a thread, because a check must not stall the node. However, that thread would not share a
-    // paused clock.
+    // In a test with a paused clock, the poller runs on the node's thread, because another thread would not share that
+    // clock.
     if cluster.node().network_kind.is_clock_paused() {
         let _ = cluster.spawn(poller.run());
         return;
     }
 
+    // Otherwise the poller gets its own thread, because a check must not stall the node.
     let started = thread::start("readiness", || poller.run());
     if let Err(error) = started {
         tracing::error!(node = cluster.view().local().name(), %error, "cannot start a thread for the readiness checks");
@@ -173,13 +181,13 @@ fn start_polling(cluster: &Cluster) {
 
 impl Poller {
     async fn run(self) {
-        while let Some(delay) = self.poll() {
+        while let Some(delay) = self.poll_checks() {
             sleep(delay).await;
         }
     }
 
     /// Runs the checks once. Returns the delay until the next poll, or `None` if no further poll is needed.
-    fn poll(&self) -> Option<Duration> {
+    fn poll_checks(&self) -> Option<Duration> {
         let cluster = self.cluster.upgrade().filter(Cluster::is_running)?;
         match catch_unwind(AssertUnwindSafe(|| run_checks(&cluster))) {
             Ok(is_pending) => is_pending.then_some(POLL_INTERVAL),
@@ -203,5 +211,6 @@ fn run_checks(cluster: &Cluster) -> bool {
 
     let awaits_startup = true;
     let readiness = readiness(cluster, awaits_startup);
+    // A node that has left does not become ready by waiting.
     !matches!(readiness, Readiness::Ready | Readiness::NotJoined(JoinState::Left))
 }

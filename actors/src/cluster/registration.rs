@@ -144,7 +144,8 @@ impl Registration {
             let core = &shared.core;
             let queue =
                 SubscriberQueue::new(core.config.subscriber_queue_depth, usize::MAX, Overflow::Refuse);
-            core.node_events.add(number, queue.clone(), Some(NodeEvent::Stopped));
+            let event_if_already_stopped = Some(NodeEvent::Stopped);
+            core.node_events.add(number, queue.clone(), event_if_already_stopped);
             let pump = pump::pump(queue, actor, core.clone());
             ToDelegates::Run(Box::pin(pump))
         })

@@ -98,7 +98,8 @@ impl HandleNode {
         wire.words_len(tags, meta)
     }
 
-    /// Sets the tags that have a value, and removes those without. `drain` also begins or ends an operator's drain.
+    /// Sets the tags that have a value, and removes those without. If `drain` is `Some`, also switches an operator's
+    /// drain on or off.
     pub(crate) async fn change_tags(
         &self,
         tag_changes: Vec<(String, Option<String>)>,
@@ -110,7 +111,8 @@ impl HandleNode {
 
     pub(crate) async fn force_leave(self: &Arc<Self>, name: String) -> Result<(), UpdateError> {
         if self.core.view().get(&name).is_none() {
-            // This node has not seen the member since startup, but peers may list it as dead.
+            // This node has not seen the member since startup, but peers may list it as dead. The query stores their
+            // responses in the node, where the command below finds them.
             let query = dead::query_peers_once(self.joining.clone());
             let _ = self.run_on_node_thread(query).await;
         }

@@ -66,6 +66,7 @@ impl Cluster {
             return Err(SendError::NotAllowed(addr));
         }
 
+        // The node at the address is unknown, so the target is any instance of any node.
         let target = Target { addr, id: None, run: NodeId::ANY_RUN };
         let datagrams = &node.shared.datagrams;
         datagrams.check(&target, UNTYPED, bytes.len(), node.shared.longest_datagram())?;
@@ -78,7 +79,8 @@ impl Cluster {
             return Ok(());
         }
 
-        // In HashiCorp's wire protocol, a packet is encrypted for the whole cluster rather than for one node.
+        // An encrypted datagram is for one instance, which a ping must identify first. HashiCorp's wire protocol is the
+        // exception, because it encrypts for the whole cluster.
         let must_identify_receiver =
             node.shared.credentials.encrypts() && node.core.config.wire.encrypts_for_one_receiver();
         if must_identify_receiver {

@@ -180,6 +180,7 @@ impl Cluster {
         options: Option<MapOptions>,
     ) -> Result<SharedMap<K, V>, ShareError> {
         let node = self.node();
+        // Replication needs typed messages such as `Greet`, so this fails with HashiCorp's wire protocol.
         node.shared.check_kind(wire::Greet::KIND)?;
         self.register_replicator().map_err(|_| SendError::Stopped)?;
 

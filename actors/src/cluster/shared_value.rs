@@ -32,6 +32,9 @@ const MAX_UNSENT_BYTES: usize = 8 << 20;
 /// Minimum interval between two broadcasts of the changes to a `Shared` value.
 const MIN_BROADCAST_INTERVAL: Duration = Duration::from_millis(10);
 
+/// Stands for an unknown encoded size. It exceeds every limit, so the next check measures the value.
+const UNKNOWN_SIZE: usize = usize::MAX;
+
 /// The capacity that gives an actix mailbox no limit.
 const UNBOUNDED_MAILBOX: usize = 0;
 
@@ -124,7 +127,7 @@ struct UnsentChanges {
 /// An upper bound on the encoded size of a value.
 #[derive(Clone, Copy, Debug)]
 struct SizeEstimate {
-    /// `usize::MAX` if the size is unknown.
+    /// The bound, or [`UNKNOWN_SIZE`].
     bytes: usize,
     /// Whether `bytes` is the exact size. The size is exact if nothing has been merged since the value was
     /// last encoded.
@@ -173,7 +176,7 @@ impl<T: SharedValue> Shared<T> {
         let state = SharedValueState {
             value: RwLock::new(value),
             attachment: RwLock::default(),
-            size: Mutex::new(SizeEstimate { bytes: usize::MAX, is_exact: false }),
+            size: Mutex::new(SizeEstimate { bytes: UNKNOWN_SIZE, is_exact: false }),
             unsent: Mutex::default(),
         };
         Self { state: Arc::new(state) }
@@ -215,7 +218,7 @@ impl<T: SharedValue> Shared<T> {
         let attachment = ignore_poison(self.state.attachment.read()).clone();
         let Some((node, actor)) = attachment else {
             // A local value has no size limit, so the change is not encoded, and its size is unknown.
-            self.merge_locally(change, usize::MAX);
+            self.merge_locally(change, UNKNOWN_SIZE);
             return Ok(());
         };
 
@@ -322,6 +325,7 @@ impl<T: SharedValue> Shared<T> {
         let address = Addr::new(sender);
         let actor = SharedValueActor { shared: self.clone(), node: node.clone() };
         start_actor(actor, mailbox, &node)?;
+        // The value may have been attached before, to a node that has stopped with a broadcast still scheduled.
         *lock(&self.state.unsent) = UnsentChanges::default();
         *attachment = Some((node, address.downgrade()));
 
@@ -384,7 +388,9 @@ impl<T: SharedValue> SharedValueActor<T> {
     /// can together exceed the limit.
     fn merge_from_peer(&self, other: T, encoded_len: usize) {
         let max_len = self.node.shared.max_share(T::KEY).saturating_mul(2);
-        let fits = matches!(catch(|| self.shared.check_capacity(encoded_len, max_len)), Ok(Ok(())));
+        // The check may encode the value, which runs application code and may therefore panic.
+        let capacity_check = catch(|| self.shared.check_capacity(encoded_len, max_len));
+        let fits = matches!(capacity_check, Ok(Ok(())));
         if !fits {
             self.node.core.counters.count_drop(DropReason::Unshared);
             return;
@@ -419,7 +425,8 @@ impl<T: SharedValue> Handler<SendChanges> for SharedValueActor<T> {
         let mut unsent = lock(&self.shared.state.unsent);
         let changes = std::mem::take(&mut unsent.changes);
         unsent.total_len = 0;
-        // A broadcast schedules the next one, so that the changes in between are batched.
+        // Each broadcast schedules another call below, so that the changes in between are batched. A call that finds no
+        // changes ends this series, and the next change starts a new one.
         unsent.is_send_scheduled = !changes.is_empty();
         drop(unsent);
         if changes.is_empty() {
@@ -507,6 +514,7 @@ impl<T: SharedValue> Handler<Change<T>> for SharedValueActor<T> {
         // The change arrives decoded, so encode it again to measure its size.
         let encoded_len = match catch(|| peer_message::encode_in(&message, <[u8]>::len)) {
             Ok(Ok(len)) => len,
+            // A change that cannot be measured is still merged.
             _ => 0,
         };
         let Change(change) = message;

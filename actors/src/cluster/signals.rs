@@ -59,7 +59,7 @@ impl Signals {
 }
 
 impl Signals {
-    /// Discards the duplicates of a signal that has just arrived.
+    /// Discards the duplicates of a signal that has just arrived. This takes the whole [`DUPLICATE_WINDOW`].
     pub(super) async fn skip_duplicates(&mut self) {
         let discard = async {
             loop {

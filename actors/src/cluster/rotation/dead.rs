@@ -28,6 +28,9 @@ const QUICK_TIMEOUT: Duration = Duration::from_secs(2);
 type DeadMembers = Answer<Vec<Arc<Member>>>;
 
 /// The search for dead members during one cluster-wide change.
+///
+/// The search runs twice. Before the first step, it ignores unresponsive peers, because that step reports better why
+/// they fail. After the first step, which removes nothing, every queried peer must respond.
 pub(super) struct Search<'a> {
     node: &'a Arc<JoiningNode>,
     /// The peers that have reported no unknown dead member. They are not asked again.

@@ -133,7 +133,8 @@ pub(crate) async fn rotate(
         if report.acknowledged < report.members {
             return Err(report);
         }
-        if index == 0 {
+        let is_first_step = index == 0;
+        if is_first_step {
             dead_search.after_first_step(report.step, deadline).await?;
         }
     }
@@ -142,6 +143,13 @@ pub(crate) async fn rotate(
 
 /// One step of a cluster-wide key or label rotation. The step's command is resent until all members have
 /// applied it or the deadline passes. An unresponsive member does not delay the commands to other members.
+///
+/// A step has up to three stages:
+///
+/// 1. It sends the command until every member has applied it.
+/// 2. It *verifies*, by asking every member for its status again. If a member fails that check, the step returns to
+///    the first stage.
+/// 3. If the command is a removal, it waits once for gossip about new members, which must then pass the check too.
 struct Step<'a> {
     node: &'a Arc<JoiningNode>,
     command: &'a RotationCommand,
@@ -196,6 +204,7 @@ impl<'a> Step<'a> {
         self.run_on_peers(local_id).await
     }
 
+    /// Runs the stages of the step. Each iteration reads the members again, because they may join and leave meanwhile.
     async fn run_on_peers(mut self, local_id: NodeId) -> Rollout {
         let core = &self.node.core;
         let mut view = core.view.follow();
@@ -208,6 +217,7 @@ impl<'a> Step<'a> {
             self.report.members = members.len() + 1;
             self.report.acknowledged = members.len() - remaining.len();
 
+            // If all members have completed the current stage, begin the next one.
             if remaining.is_empty() {
                 if !self.is_verifying {
                     self.begin_verification();
@@ -294,7 +304,8 @@ impl<'a> Step<'a> {
 
     fn record_failure(&mut self, id: NodeId, reason: String) {
         if self.is_verifying {
-            // The member has failed only the status check, so resend the command without a delay.
+            // Return to the first stage. The member has failed only the status check, so it gets the command without a
+            // delay.
             self.is_verifying = false;
         } else {
             self.retry_at.insert(id.clone(), Instant::now() + RETRY_INTERVAL);
@@ -313,6 +324,7 @@ impl<'a> Step<'a> {
             }
         }
 
+        // Count this node too.
         self.report.acknowledged += 1;
         self.report
     }
@@ -328,6 +340,7 @@ impl<'a> Step<'a> {
             self.report.failed.entry(member.id.clone()).or_insert(reason);
         }
 
+        // This node applies a removal last, and any other command first.
         if self.is_removal() {
             self.report.failed.insert(local_id, "waiting for the other nodes".into());
         } else {
@@ -355,6 +368,7 @@ async fn apply_on_member(
     deadline: Instant,
 ) -> Answer<RotationStatus> {
     if let RotationCommand::Install(key) = &command {
+        // `Tell` only asks for the member's status.
         let status = send_rotation_command(&node, member.clone(), RotationCommand::Tell, deadline).await?;
         let has_key = status.follows(&command);
         if has_key {

@@ -25,9 +25,11 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) async fn exit_after_unfinished_startup(cluster: WeakCluster, controls: Arc<Latest<Controls>>) {
     let deadline = wait_for_stop_during_startup(&controls).await;
     let Some(cluster) = cluster.upgrade() else { return };
+    // Build another handle to the application's shutdown from its controls.
     let shutdown =
         GracefulShutdown { controls, deadline, ..GracefulShutdown::new(&cluster, Kind::WithDrain) };
 
+    // Even a very short deadline must leave time to detect a blocked startup, and then to leave on its behalf.
     let max_wait = deadline.max(2 * BLOCKED_THRESHOLD);
     let _ = timeout(max_wait, shutdown.wait_for_early_exit()).await;
     sleep(EXIT_TIMEOUT).await;
@@ -53,7 +55,8 @@ async fn wait_for_stop_during_startup(controls: &Latest<Controls>) -> Duration {
 }
 
 impl GracefulShutdown {
-    /// Waits until the node has stopped and the user has pressed Ctrl-C, so that the exit need not wait for the deadline.
+    /// Leaves the cluster if the startup is blocked. Then waits until the node has stopped and the user has pressed
+    /// Ctrl-C, so that the exit need not wait for the deadline.
     async fn wait_for_early_exit(&self) {
         self.leave_if_blocked().await;
         self.node_stopped().await;
@@ -65,6 +68,7 @@ impl GracefulShutdown {
     /// Leaves the cluster on behalf of a startup that blocks its thread, and therefore cannot leave by itself.
     async fn leave_if_blocked(&self) {
         sleep(BLOCKED_THRESHOLD).await;
+        // A startup that can run would have noticed the shutdown by now, and moved on from `Starting`.
         let is_blocked = matches!(self.controls.borrow().run, Run::Starting);
         if !is_blocked {
             return;

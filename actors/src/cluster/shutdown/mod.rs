@@ -180,6 +180,7 @@ impl GracefulShutdown {
         let mut shutdown = Self::manual(cluster);
         #[cfg(feature = "testing")]
         if let Some(signals) = cluster.node().simulated_signals.get() {
+            // In a `TestCluster`, the test sends the signals through these controls.
             *lock(signals) = Arc::downgrade(&shutdown.controls);
             return Ok(shutdown);
         }
@@ -300,7 +301,8 @@ impl GracefulShutdown {
         self.serve_and_leave(server.into_future()).await
     }
 
-    /// Records that a call is in progress, so that an operator's command can begin the shutdown.
+    /// Records that a call of `startup` or `run` is in progress, until the guard is dropped. Only during such a
+    /// call can an operator's command begin the shutdown.
     fn enter(&self, run: Run) -> RunGuard<'_> {
         self.controls.modify(|controls| controls.run = run);
         *lock(&self.cluster.node().running_shutdown) = Arc::downgrade(&self.controls);

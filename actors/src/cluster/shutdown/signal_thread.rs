@@ -35,6 +35,7 @@ impl GracefulShutdown {
         let (result_sender, result_receiver) = mpsc::channel();
         let (keep_running, shutdown_dropped) = oneshot::channel();
 
+        // The handlers need a tokio runtime, so the thread installs them, and reports whether it has succeeded.
         thread::start("signals", async move || match Signals::listen() {
             Ok(signals) => {
                 let _ = result_sender.send(Ok(()));
@@ -110,6 +111,7 @@ impl SignalThread {
         });
     }
 
+    /// Returns whether a signal begins the shutdown, rather than asking to shorten it.
     fn is_first_signal(&self, cluster: &Cluster) -> bool {
         match self.kind {
             // Another listener may just have begun the shutdown because of the same signal.

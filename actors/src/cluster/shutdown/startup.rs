@@ -43,6 +43,7 @@ impl GracefulShutdown {
             outcome = &mut startup => outcome,
         };
 
+        // Only a success before the shutdown returns here. In all other cases, the node leaves first.
         match outcome {
             Ok(Ok(value)) if !self.has_begun() => {
                 self.finish_startup();
@@ -78,8 +79,11 @@ impl GracefulShutdown {
     pub(super) async fn abandon_startup(&self) {
         let _running = self.enter(Run::InProgress);
         let node = self.cluster.node();
+
+        // A node without seeds and peers need not wait for a successor.
         let stops_alone = is_standalone(&self.cluster);
         node.core.waits.stops_alone.store(stops_alone, Relaxed);
+        // Signals must still end the process after the application has dropped this shutdown.
         self.keep_listening();
 
         self.begin();

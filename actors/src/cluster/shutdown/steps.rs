@@ -40,6 +40,7 @@ pub(super) enum OpenRequests {
 }
 
 impl GracefulShutdown {
+    /// Runs the server to its end, and then leaves. The node leaves even if the server has failed.
     pub(super) async fn serve_and_leave(
         &self,
         server: impl Future<Output = io::Result<()>>,
@@ -63,6 +64,7 @@ impl GracefulShutdown {
         self.cluster.node().life.modify(|life| life.shutdown_deadline = Some(self.deadline));
     }
 
+    /// Leaves the cluster, passes the report to the operators' commands that wait for it, and stops the node.
     pub(super) async fn leave_and_stop(&self, requests: OpenRequests) -> Result<LeaveReport, ShutdownError> {
         let requests_abandoned = requests == OpenRequests::Abandoned;
         if requests_abandoned {
@@ -97,6 +99,8 @@ impl GracefulShutdown {
 
     /// Drives the server future during the drain delay, and then until the server stops. Returns the server's
     /// result, or `None` if the server's open requests did not finish in time.
+    ///
+    /// If the server would stop the actix system, sets `system_stop` to a guard that the caller keeps during the leave.
     async fn serve<S: Future<Output = io::Result<()>>>(
         &self,
         mut server: Pin<&mut S>,
@@ -172,7 +176,8 @@ impl GracefulShutdown {
 
     /// Waits until the server has had its time to finish the open requests.
     pub(super) async fn requests_timeout(&self, began_at: Instant) {
-        // If the signal arrived during startup, the drain delay may have ended long ago.
+        // The server gets a share of the time that actually remains, and the rest is for the leave. If the signal
+        // arrived during startup, much more than the drain delay may have passed.
         let remaining = time_until(began_at + self.deadline);
         let max_wait = match self.kind {
             Kind::WithDrain => remaining / 2,
@@ -196,7 +201,8 @@ impl GracefulShutdown {
         }
     }
 
-    /// Leaves the cluster in the remaining time. Ctrl-C cancels that leave, and starts a short one.
+    /// Leaves the cluster in the remaining time. In a shutdown with a drain, Ctrl-C cancels that leave, and starts
+    /// a short one. Without a drain, a second signal abandons only the open requests.
     async fn leave(&self) -> Result<LeaveReport, Stopped> {
         let began_at = begin(&self.cluster);
         let deadline = began_at + self.deadline;

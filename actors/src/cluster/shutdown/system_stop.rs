@@ -45,6 +45,7 @@ impl DeferredStop {
     #[cfg(feature = "actix-web")]
     pub(super) fn forever() -> Option<Self> {
         let mut deferred = Self::of_current_system()?;
+        // `drop` passes a stop on to the real system only if it can get the exit code from this thread.
         deferred.thread = None;
         Some(deferred)
     }

@@ -161,7 +161,8 @@ impl GracefulShutdown {
             () = self.begun() => {}
         }
 
-        // A stop through the handle leaves the system running, but the server may also follow a signal of its own.
+        // A server that follows a signal of its own stops the actix system when it ends, and with it the actors that
+        // the leave must hand off. `DeferredStop` prevents that. It is `None` if there is no system to protect.
         let drain_and_stop = pin!(self.drain_and_stop(server));
         match DeferredStop::forever() {
             Some(system_stop) => system_stop.finish(drain_and_stop).await,
@@ -179,6 +180,7 @@ impl GracefulShutdown {
 
         let is_graceful = true;
         let stop = server.handle().stop(is_graceful);
+        // A server handles the command only while it is polled.
         let (result, ()) = tokio::join!(server, stop);
         result
     }
