@@ -175,7 +175,8 @@ fn restore(
     let configured_key = keyring.keys().primary().clone();
     let configured_id = configured_key.id();
 
-    // If the list is unreadable, assume that every key has been replaced.
+    // If the list is unreadable, assume that every key has been replaced, so that a compromised key is never a
+    // fallback.
     let replaced_ids = match file.load_replaced() {
         Ok(ids) => ids,
         Err(_) => stored_keys.list().iter().map(Key::id).chain([configured_id]).collect(),

@@ -73,8 +73,9 @@ struct KeyringState {
     /// The keyring file. This lock is held while a change to the keys is being saved. Reading the keys does
     /// not take the lock.
     file: Mutex<Option<KeyringFile>>,
-    /// True if changing the keys may block on disk I/O.
-    blocks: AtomicBool,
+    /// Whether the keyring file is on a disk, so that changing the keys may block. This can be read without
+    /// `file`'s lock.
+    is_on_disk: AtomicBool,
     /// Allows only one rotation command to write the keyring file at a time, so that a hung disk blocks only
     /// one thread.
     write_permit: Arc<Semaphore>,
@@ -96,7 +97,7 @@ impl Keyring {
             connections: Mutex::default(),
             changes: AtomicU64::new(0),
             file: Mutex::default(),
-            blocks: AtomicBool::new(false),
+            is_on_disk: AtomicBool::new(false),
             write_permit: Arc::new(Semaphore::new(1)),
             configured: Mutex::default(),
             replaced: Mutex::default(),
@@ -137,7 +138,7 @@ impl Keyring {
     /// Returns true if the keys are persisted in a [keyring file](crate::ClusterBuilder::keyring_file).
     #[doc(alias = "is_persisted")]
     pub fn is_kept(&self) -> bool {
-        self.state().blocks.load(Acquire)
+        self.state().is_on_disk.load(Acquire)
     }
 
     /// Returns all keys, starting with the primary key.
@@ -206,7 +207,7 @@ impl Keyring {
         &self,
         edit: impl FnOnce(&mut Keys) -> Result<(), KeyError> + Send + 'static,
     ) -> Result<(), String> {
-        let may_block = self.state().blocks.load(Acquire);
+        let may_block = self.state().is_on_disk.load(Acquire);
         if !may_block {
             return self.change(edit).map_err(|error| error.to_string());
         }
@@ -251,6 +252,8 @@ impl Keyring {
         Ok(())
     }
 
+    /// Writes the ids of the replaced keys before the keys, so that the list is complete even if the second write
+    /// fails.
     fn save(&self, file: &mut KeyringFile, keys: &Keys, replaced_ids: &[KeyId]) -> io::Result<()> {
         let have_ids_changed = *lock(&self.state().replaced) != replaced_ids;
         if have_ids_changed {
@@ -306,7 +309,7 @@ impl Keyring {
             file.save(&self.keys().clone()).map_err(|error| format!("cannot be written: {error}"))?;
         }
 
-        self.state().blocks.store(file.may_block(), Release);
+        self.state().is_on_disk.store(file.may_block(), Release);
         *backing_file = Some(file);
         Ok(())
     }
@@ -402,6 +405,7 @@ impl Credentials {
             return keyring.revocation(id);
         }
 
+        // An unencrypted connection is accepted until encryption becomes required.
         let current = lock(&self.current);
         match current.sealing {
             EncryptionMode::Required => Revocation::Revoked,
@@ -451,6 +455,7 @@ impl Credentials {
             RotationCommand::Use(id) => {
                 let Some(keyring) = &self.keyring else { return false };
                 let keys = keyring.keys();
+                // A key that has not arrived in a rotation command was installed manually.
                 keys.find(*id).is_some() && !keys.has_travelled(*id)
             }
             RotationCommand::Say(label) => {
@@ -471,6 +476,7 @@ impl Credentials {
             return Ok(());
         }
 
+        // This fails if a rotation to another key or label is in progress.
         self.rotations().begin(command, now())?;
         self.execute(command).await?;
         self.rotations().applied(command);
@@ -595,7 +601,8 @@ impl Credentials {
         Ok(())
     }
 
-    /// Publishes a change of the labels or the encryption mode. The caller holds the lock on `current`.
+    /// Publishes a change of the labels or the encryption mode. If encryption is now required, this revokes the
+    /// unencrypted connections. The caller holds the lock on `current`.
     fn publish_change(&self, current: &LabelsAndMode) {
         self.changes.fetch_add(1, Release);
         let accepts_unencrypted = current.sealing != EncryptionMode::Required;

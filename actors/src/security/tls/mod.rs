@@ -192,6 +192,8 @@ impl Tls {
         let now = UnixTime::now();
         ignore_validity_period(verifier.verify_client_cert(certificate, intermediates, now))?;
         ignore_validity_period(verifier.verify_server_cert(certificate, intermediates, &name, &[], now))?;
+
+        // The validity period is needed for the warnings about the expiry.
         let lifetime =
             Lifetime::discover(|time| verifier.verify_client_cert(certificate, intermediates, time));
 
@@ -440,6 +442,7 @@ fn server_config(
         .with_protocol_versions(&[&TLS13])?
         .with_client_cert_verifier(verifier)
         .with_single_cert(certificates, key)?;
+    // Clients do not resume sessions, so tickets would be useless.
     config.send_tls13_tickets = 0;
     Ok(config)
 }

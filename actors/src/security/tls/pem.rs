@@ -64,6 +64,7 @@ pub(super) fn certificates(source: &Path, bytes: &[u8]) -> Result<Vec<Certificat
         return Ok(certificates);
     }
 
+    // No PEM section has a certificate, so try the binary encoding. The caller reports an empty list as an error.
     match DerKind::detect(bytes) {
         Some(DerKind::Certificate) => Ok(vec![bytes.to_vec().into()]),
         Some(DerKind::Unsupported(format)) => Err(unusable(source, format)),
@@ -97,6 +98,7 @@ pub(super) fn key(source: &Path, bytes: &[u8]) -> Result<PrivateKeyDer<'static>,
         return Err(unusable(source, format));
     }
 
+    // No PEM section has a key, so try the binary encoding.
     let key = match DerKind::detect(bytes) {
         Some(DerKind::Key) => PrivateKeyDer::try_from(bytes.to_vec()).ok(),
         Some(DerKind::Unsupported(format)) => return Err(unusable(source, format)),

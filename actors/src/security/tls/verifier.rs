@@ -135,6 +135,7 @@ impl Lifetime {
         let earliest = UnixTime::since_unix_epoch(Duration::ZERO);
         let from = match verify(earliest) {
             Err(Error::InvalidCertificate(NotValidYetContext { not_before, .. })) => not_before.as_secs(),
+            // Without a known start, the end is still useful.
             _ => 0,
         };
 
