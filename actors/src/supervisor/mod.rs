@@ -153,6 +153,7 @@ pub struct Supervisor {
     reports: mpsc::UnboundedSender<Box<Report>>,
     ended: watch::Receiver<Option<Ended>>,
     heartbeat: Option<Arc<Heartbeat>>,
+    /// The simulated process to which a test assigns the supervisor's tasks.
     process: Process,
     next_child_number: Arc<AtomicUsize>,
 }
@@ -215,6 +216,7 @@ impl Supervisor {
 
         let process = Process::current();
         spawn(&process, async move {
+            // The initial reason remains only if the arbiter drops this task.
             let mut end_guard = EndGuard { sender: end_sender, reason: Ended::ArbiterGone };
             let result = CatchPanic(Box::pin(task.run())).await;
             // Dropping the task orders any remaining children to stop, before the guard reports the end.
@@ -318,6 +320,7 @@ struct ChildSlot {
     history: PanicHistory,
     panic_count: u32,
     delayed_restart: Option<DelayedRestart>,
+    /// Becomes false only while all children are being stopped. At other times, an ended child's slot is removed.
     is_running: bool,
 }
 
@@ -428,6 +431,7 @@ impl SupervisorTask {
                 slot.restart();
                 (self.observer)(slot.restart_event(panic));
             }
+            // The observer is notified when the restart takes place.
             RestartDecision::After(delay) => {
                 slot.delayed_restart = Some(DelayedRestart { due: Instant::now() + delay, panic });
             }

@@ -41,7 +41,8 @@ pub(super) struct OrderReceiver {
 }
 
 impl OrderReceiver {
-    /// Returns the pending order. If there is none, `waker` is woken when an order arrives.
+    /// Returns the pending order. A restart order is consumed, but a stop order stays. If there is no order, `waker` is
+    /// woken when one arrives.
     pub(super) fn poll(&mut self, waker: &Waker) -> Poll<Order> {
         let is_registered =
             self.registered_waker.as_ref().is_some_and(|registered| registered.will_wake(waker));
@@ -54,7 +55,7 @@ impl OrderReceiver {
         match pending.load(Ordering::Acquire) {
             NONE => Poll::Pending,
             STOP => Poll::Ready(Order::Stop),
-            _ => {
+            _restart => {
                 // Clear the restart order, but do not overwrite a concurrent stop order.
                 let _ = pending.compare_exchange(RESTART, NONE, Ordering::AcqRel, Ordering::Acquire);
                 Poll::Ready(Order::Restart)

@@ -168,6 +168,8 @@ impl<A: Child, F: FnMut() -> A + 'static> Shell<A, F> {
         let Some(heartbeat) = &self.heartbeat else { return step() };
 
         let name = self.reporter.child.name;
+        // `enter` and `leave` let the watchdog notice a poll that does not return. `measure` reports a slow poll
+        // afterwards.
         heartbeat.enter(name);
         let polled = heartbeat.measure(name, step);
         heartbeat.leave();
