@@ -21,15 +21,17 @@ pub struct Allowance {
 
 /// Asks the key's owner, without counting a request. Returns `None` if the owner does not answer.
 pub async fn allowance(limiter: &RateLimiter, key: &str) -> Option<Allowance> {
+    // A cost of 0 counts nothing.
     let mut answer = ask_owner(limiter, new_check(key, 0)).await?;
     if matches!(answer, Checked::Allowed { remaining: 0 }) {
-        // Only a refusal contains the debt.
+        // The wait follows from the key's debt, which only a refusal contains. The highest cost provokes a refusal.
         answer = ask_owner(limiter, new_check(key, u32::MAX)).await?;
     }
 
     match answer {
         Checked::Allowed { remaining } => Some(Allowance { remaining, retry_after: Duration::ZERO }),
         Checked::Refused { remaining, debt, limit, .. } => {
+            // The answer's own retry time is for the highest cost. This is the time for a cost of 1.
             let excess = debt.saturating_add(limit.interval).saturating_sub(limit.window);
             Some(Allowance { remaining, retry_after: Duration::from_nanos(excess) })
         }

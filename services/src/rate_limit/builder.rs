@@ -218,6 +218,7 @@ impl RateLimiterBuilder {
             return Err("the requests, the period, the burst and the timeout must be more than zero");
         }
 
+        // A key regains one request in each interval, and its whole burst in one window.
         let interval = self.period.as_nanos().div_ceil(self.requests.into());
         let window = interval.saturating_mul(self.burst.into());
         if window > MAX_DEBT.into() {
@@ -230,6 +231,7 @@ impl RateLimiterBuilder {
     }
 }
 
+/// Starts the limiter's background task, which follows the owners of the keys, and frees memory.
 fn spawn_upkeep(node: &Cluster, upkeep: Weak<Upkeep>) -> Result<(), Stopped> {
     spawn_supervised(node, "rate limiter", move || {
         let upkeep = upkeep.upgrade();

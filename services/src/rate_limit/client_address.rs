@@ -1,4 +1,8 @@
 //! The key for limiting the clients of a web service by their address.
+//!
+//! The *peer* is the other end of the TCP connection, and is either the client or a proxy. It is `None` if the server
+//! reports no IP address, as for a Unix socket. A proxy is *listed* if the application trusts it. Each proxy appends an
+//! *entry* to a header, with the address from which it got the request.
 
 use std::borrow::Cow;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -52,7 +56,7 @@ const SIDECAR_V6: IpAddr = IpAddr::V6(Ipv6Addr::from_bits(6));
 pub struct ClientAddress {
     proxies: Arc<[IpNet]>,
     trusts_unix_socket: bool,
-    /// In lower case.
+    /// The name of the header that contains the client's address, in lower case.
     header: Cow<'static, str>,
     /// The position of the client from the end of the header. Without it, listed proxies are skipped.
     hops: Option<usize>,
@@ -159,7 +163,7 @@ impl ClientAddress {
         peer: Option<IpAddr>,
         forwarded_for: impl IntoIterator<Item = &'h [u8], IntoIter: DoubleEndedIterator>,
     ) -> String {
-        // Each proxy appends the address from which it got the request.
+        // The entries are read from the end, where the nearest proxy has written. The client can forge the first ones.
         let entries = forwarded_for.into_iter().rev().flat_map(|header| header.rsplit(|byte| *byte == b','));
         let peer = peer.map(|peer| peer.to_canonical());
 
@@ -178,92 +182,111 @@ impl ClientAddress {
         }
     }
 
-    /// Returns the key of a request whose headers can be looked up by their names.
+    /// Returns the key of a request. `values` returns the values of the header with a given name.
     #[cfg(any(feature = "rate-limit-actix-web", feature = "rate-limit-tower"))]
     pub(super) fn key_of_request<'h, V: DoubleEndedIterator<Item = &'h [u8]>>(
         &self,
         peer: Option<IpAddr>,
         values: impl Fn(&str) -> V,
     ) -> String {
+        // `key` sees only one header. Other headers also reveal a proxy in front of a service that expects none. They
+        // cause a warning, but never affect the key.
         let is_present = |name: &&str| values(name).next().is_some();
         if !self.expects_proxy()
             && let Some(header) = ["x-real-ip", "forwarded"].into_iter().find(is_present)
         {
             ProxyWarning::UnlistedProxy.log(peer, header);
         }
+
         self.key(peer, values(&self.header))
     }
 
-    /// Returns the client's address, and the warning that the request deserves. `entries` starts at the end of the header.
+    /// Returns the address to limit, and a warning if the request does not match the settings. `entries` starts at the
+    /// end of the header.
+    ///
+    /// If no trusted entry names the client, a proxy or the peer stands in for it. The address is therefore `None` only
+    /// if the peer has none.
     fn find_client<'h>(
         &self,
         peer: Option<IpAddr>,
         mut entries: impl Iterator<Item = &'h [u8]>,
     ) -> (Option<IpAddr>, Option<ProxyWarning>) {
-        if !self.is_listed(peer) {
+        if !self.is_listed_peer(peer) {
+            // The header is not believed, so the peer counts as the client. That is wrong if the peer is a proxy.
             let is_sidecar = matches!(peer, Some(SIDECAR | SIDECAR_V6));
-            let may_be_proxy = self.expects_proxy() || is_sidecar || entries.next().is_some();
-            return (peer, may_be_proxy.then_some(ProxyWarning::UnlistedProxy));
+            let mut has_forwarding_header = || entries.next().is_some();
+            let suspects_unlisted_proxy = self.expects_proxy() || is_sidecar || has_forwarding_header();
+            return (peer, suspects_unlisted_proxy.then_some(ProxyWarning::UnlistedProxy));
         }
 
         match self.hops {
-            None => self.skip_proxies(peer, entries),
+            None => self.first_unlisted(peer, entries),
             Some(0) => (peer, None),
             Some(hops) => {
-                let Some(client) = entries.nth(hops - 1).and_then(|entry| self.parse(entry)) else {
+                let Some(client) = entries.nth(hops - 1).and_then(|entry| self.parse_entry(entry)) else {
                     // No other entry is a safe substitute, because the client may have written it.
                     return (peer, Some(ProxyWarning::NoClientAddress));
                 };
-                let warning = self.is_listed(Some(client)).then_some(ProxyWarning::ListedClient);
+                let warning = self.is_listed(client).then_some(ProxyWarning::ListedClient);
                 (Some(client), warning)
             }
         }
     }
 
-    fn skip_proxies<'h>(
+    /// Follows the entries back from a listed `peer` to the first address that is not listed. If the entries end before
+    /// that, or one is invalid, returns the outermost listed proxy instead.
+    fn first_unlisted<'h>(
         &self,
         peer: Option<IpAddr>,
         mut entries: impl Iterator<Item = &'h [u8]>,
     ) -> (Option<IpAddr>, Option<ProxyWarning>) {
-        let mut client = peer;
-        while self.is_listed(client) {
-            let Some(previous) = entries.next().and_then(|entry| self.parse(entry)) else {
-                return (client, Some(ProxyWarning::NoClientAddress));
-            };
-            client = Some(previous);
+        let mut outermost_proxy = peer;
+        while let Some(address) = entries.next().and_then(|entry| self.parse_entry(entry)) {
+            if !self.is_listed(address) {
+                // A further entry is either forged, or the real client of a proxy that is not listed.
+                let has_further_entry = entries.next().is_some();
+                return (Some(address), has_further_entry.then_some(ProxyWarning::UnlistedHop));
+            }
+            outermost_proxy = Some(address);
         }
-
-        // A further entry is either forged, or the real client of a proxy that is not listed.
-        let has_further_entry = entries.next().is_some();
-        (client, has_further_entry.then_some(ProxyWarning::UnlistedHop))
+        (outermost_proxy, Some(ProxyWarning::NoClientAddress))
     }
 
+    /// Returns whether the application has listed any proxy.
     fn expects_proxy(&self) -> bool {
         self.trusts_unix_socket || !self.proxies.is_empty()
     }
 
-    /// A connection over a Unix socket has no address.
-    fn is_listed(&self, address: Option<IpAddr>) -> bool {
-        match address {
-            Some(address) => self.proxies.iter().any(|proxy| proxy.contains(&address)),
+    /// A peer without an address is assumed to connect over a Unix socket.
+    fn is_listed_peer(&self, peer: Option<IpAddr>) -> bool {
+        match peer {
+            Some(address) => self.is_listed(address),
             None => self.trusts_unix_socket,
         }
     }
 
-    /// Some proxies add a port, or brackets around an IPv6 address.
-    fn parse(&self, entry: &[u8]) -> Option<IpAddr> {
-        let mut entry = str::from_utf8(entry).ok()?.trim();
+    fn is_listed(&self, address: IpAddr) -> bool {
+        self.proxies.iter().any(|proxy| proxy.contains(&address))
+    }
+
+    /// Parses an entry of the header, such as `192.0.2.1`, `192.0.2.1:80`, `::1`, `[::1]` or `[::1]:80`.
+    fn parse_entry(&self, entry: &[u8]) -> Option<IpAddr> {
+        let mut text = str::from_utf8(entry).ok()?.trim();
         // CloudFront appends the port without brackets, so it could pass for a part of an IPv6 address.
         if self.header == "cloudfront-viewer-address" {
-            entry = entry.rsplit_once(':')?.0;
+            let (without_port, _port) = text.rsplit_once(':')?;
+            text = without_port;
         }
 
-        let with_port = || entry.parse::<SocketAddr>().ok().map(|address| address.ip());
-        let address = entry.trim_matches(['[', ']']).parse().ok().or_else(with_port)?;
+        let address = match text.trim_matches(['[', ']']).parse::<IpAddr>() {
+            Ok(address) => address,
+            Err(_) => text.parse::<SocketAddr>().ok()?.ip(),
+        };
         Some(address.to_canonical())
     }
 
-    /// A translator maps all IPv4 clients into one network, so its addresses must not be grouped.
+    /// Returns the /64 network of an address. A NAT64 translator maps all IPv4 clients into one such network, so the key
+    /// of a translated address is the IPv4 address in its last 32 bits, or the whole address if that position varies.
     fn ipv6_key(&self, address: Ipv6Addr) -> String {
         let bits = address.to_bits();
         let shares_96_bits = |prefix: Ipv6Addr| prefix.to_bits() >> 32 == bits >> 32;

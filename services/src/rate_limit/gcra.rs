@@ -42,7 +42,7 @@ impl Decision {
 pub(super) struct Limit {
     /// The debt of a request with a cost of 1. It is not zero.
     pub(super) interval: Nanos,
-    /// The maximum debt.
+    /// The maximum debt, which is the debt of a whole burst.
     pub(super) window: Nanos,
 }
 
@@ -70,6 +70,7 @@ impl Limit {
 
     /// Returns a limit with the same burst, and with the rate of one of `hosts` replicas.
     pub(super) fn share_of_rate(self, hosts: u64) -> Self {
+        // Stretching both times keeps the burst, which is their ratio. The window must not exceed `MAX_DEBT`.
         let divisor = hosts.min(MAX_DEBT / self.window).max(1);
         Self { interval: self.interval * divisor, window: self.window * divisor }
     }

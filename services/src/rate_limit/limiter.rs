@@ -2,7 +2,8 @@
 //!
 //! Each key belongs to a slot, and the replica that owns the slot decides. If the owner is *late*, which means that it
 //! does not answer in time, this replica decides alone from its *share* of the limit. It records what it allows as
-//! *charges*, and passes them to the owner afterwards.
+//! *charges*, and passes them to the owner afterwards. A key's *debt* is its usage, as the time that it takes to repay.
+//! A slot is *orphaned* for a short time after its owner has crashed. The replicas that can own slots are the *hosts*.
 
 use std::fmt;
 use std::hash::Hasher;
@@ -34,6 +35,7 @@ const RETRY_WITHOUT_OWNER: Duration = Duration::from_secs(1);
 #[doc(alias = "throttle", alias = "GCRA", alias = "token bucket")]
 pub struct RateLimiter(pub(super) Arc<Running>);
 
+/// What the clones of a [`RateLimiter`] share. Dropping it stops the limiter.
 pub(super) struct Running {
     pub(super) state: Arc<State>,
     pub(super) upkeep: Arc<Upkeep>,
@@ -92,15 +94,19 @@ impl RateLimiter {
             (owners.of(check.slot).cloned(), owners.orphaned_until(check.slot))
         };
 
-        // The successor of a crashed owner may not know yet what the replicas have allowed from their shares.
+        // The successor of a crashed owner may not know yet what the replicas have allowed from their shares. A request
+        // for an orphaned slot must therefore fit into the share first, and is then decided as usual.
         let is_orphaned = orphaned_until.is_some_and(|end| began < end);
         let keeps_to_share = is_orphaned && state.settings.rules.fallback == Fallback::Share;
-        let share = keeps_to_share.then(|| self.take_share(check));
-        if share.is_some_and(|share| !share.is_allowed) {
-            return self.fall_back(check, share);
+        let share_decision = keeps_to_share.then(|| self.take_share(check));
+        if share_decision.is_some_and(|decision| !decision.is_allowed) {
+            return self.fall_back(check, share_decision);
         }
 
+        // Without a peer that owns the slot, this replica is the owner.
         let Some(owner) = owner else { return self.decide_as_owner(check, began).await };
+
+        // A remembered refusal saves the round trip.
         let has_charges = {
             let shard = state.shard(check.slot);
             if let Some(refusal) = shard.known_refusal(state.settings.rules, check.key, check.cost, began) {
@@ -109,17 +115,21 @@ impl RateLimiter {
             shard.charges.debt(check.key, began) > 0
         };
 
-        // An owner that does not know of those charges would allow the same requests again, unless the share applies.
-        if share.is_none() && (has_charges || !self.is_safe_to_ask(&owner, check, began).await) {
+        // An owner that has not received the key's charges yet would allow the same requests again. Neither precaution
+        // is needed for a request that the share has already allowed.
+        let is_allowed_by_share = share_decision.is_some();
+        if !is_allowed_by_share && (has_charges || !self.is_safe_to_ask(&owner, check, began).await) {
             return self.fall_back(check, None);
         }
 
         match self.ask(&owner, check, began).await {
             Some(decision) => decision,
-            None => self.fall_back(check, share),
+            None => self.fall_back(check, share_decision),
         }
     }
 
+    /// Returns whether the request may be sent to the owner, and probes the owner if necessary.
+    ///
     /// A late owner would count a request that this replica refuses after the timeout. Before it gets such a request,
     /// it must therefore answer a check without a cost in time.
     async fn is_safe_to_ask(&self, owner: &Peer, check: Check, began: Nanos) -> bool {
@@ -140,7 +150,7 @@ impl RateLimiter {
         !state.shard(slot).allows_alone(state.settings.rules, hosts, key, cost, state.now())
     }
 
-    /// A new host asks the slot's previous owner first, which may still have the debts.
+    /// Decides for a slot of this replica. A new host asks the slot's previous owner first, which may still have the debts.
     async fn decide_as_owner(&self, check: Check, began: Nanos) -> Decision {
         let state = &self.0.state;
         let predecessor = state.owners().predecessor(check.slot, began).cloned();
@@ -201,6 +211,7 @@ impl RateLimiter {
         }
     }
 
+    /// Repeats a check on the node `name`, which the first receiver has named as the owner. It may be this node.
     async fn redirect(&self, name: String, check: Check, deadline: Instant) -> Option<Checked> {
         let state = &self.0.state;
         let check = Check { is_redirected: true, ..check };
@@ -215,8 +226,10 @@ impl RateLimiter {
         owner.ask(&check, time_left).await.ok()
     }
 
-    /// Decides without the owner. `share` is the result of `take_share`, if that has been called already.
-    fn fall_back(&self, check: Check, share: Option<Decision>) -> Decision {
+    /// Decides without the owner, marks the slot as late, and records an allowed request as a charge.
+    ///
+    /// If the caller has already called `take_share`, it passes that result, so that the request counts only once.
+    fn fall_back(&self, check: Check, share_decision: Option<Decision>) -> Decision {
         let state = &self.0.state;
         state.count(&state.counters.fallbacks);
         if state.settings.rules.fallback == Fallback::Refuse {
@@ -224,18 +237,21 @@ impl RateLimiter {
             return Decision { is_allowed: false, remaining: 0, retry_after: RETRY_WITHOUT_OWNER };
         }
 
-        let mut decision = share.unwrap_or_else(|| self.take_share(check));
+        let mut decision = share_decision.unwrap_or_else(|| self.take_share(check));
         state.mark_late(check.slot);
+
+        let exceeds_burst = decision.retry_after == Duration::MAX;
         if decision.is_allowed {
             let hosts = state.owners().count();
             state.shard(check.slot).charge(state.settings.rules, hosts, check.key, check.cost, state.now());
             state.has_transfers.notify_one();
-        } else if decision.retry_after != Duration::MAX {
+        } else if !exceeds_burst {
             decision.retry_after = decision.retry_after.min(RETRY_WITHOUT_OWNER);
         }
         decision
     }
 
+    /// Decides from this replica's share, and counts an allowed request against that share.
     fn take_share(&self, Check { slot, key, cost, .. }: Check) -> Decision {
         let state = &self.0.state;
         let hosts = state.owners().count();

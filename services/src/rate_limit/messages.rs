@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::gcra::{Limit, Nanos};
 use super::table::{Debt, KeyId};
 
+/// Asks the owner of a key's slot to decide and count a request.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Check {
     pub(super) slot: u16,
@@ -26,6 +27,7 @@ pub(super) enum Checked {
     Refused {
         remaining: u32,
         retry_after: Duration,
+        /// The key's usage under the owner's `limit`, with which the sender can repeat the refusal itself.
         debt: Nanos,
         limit: Limit,
     },
@@ -56,7 +58,9 @@ pub(super) struct Transfer {
 #[derive(Serialize, Deserialize)]
 pub(super) struct SlotTransfer {
     pub(super) slot: u16,
+    /// Total usage, of which the receiver keeps the maximum with its own record.
     pub(super) debts: Vec<Debt>,
+    /// Usage that the sender has allowed without the owner, which the receiver adds to its own record.
     pub(super) charges: Vec<Debt>,
 }
 

@@ -45,6 +45,7 @@ pub(super) fn hosts(state: &State, name: &str) -> Vec<NodeId> {
 
 /// Returns the number under which all replicas serve the limiter `name`.
 pub(super) fn handler_number(name: &str) -> u64 {
+    // The number 0 selects the handler that has no number.
     hash(name).max(1)
 }
 
@@ -56,6 +57,10 @@ pub(super) struct Host {
 }
 
 impl Host {
+    fn is_local(&self) -> bool {
+        self.peer.is_none()
+    }
+
     /// Returns `true` unless the view shows this instance as alive, or as having left.
     fn has_failed(&self, view: &View) -> bool {
         let member = view.get(self.id.name()).filter(|member| member.id == self.id);
@@ -90,20 +95,22 @@ impl Owners {
         reachable
     }
 
-    /// Returns the table that replaces this one.
+    /// Returns the table for a new set of `hosts`. The slots of the hosts that have crashed become orphaned, and this
+    /// node's takeover begins unless it was a host already.
     pub(super) fn next(&self, hosts: Vec<Host>, view: &View, now: Nanos) -> Self {
         // Rendezvous hashing: the host with the highest weight owns a slot.
         let name_hashes: Vec<_> = hosts.iter().map(|host| hash(host.id.name())).collect();
         let owner_of = |slot| (0..hosts.len()).max_by_key(|index| weight(name_hashes[*index], slot));
         let by_slot = (0..SLOTS).filter_map(owner_of).collect();
 
-        let has_crashed = |old: &Host| old.has_failed(view) && hosts.iter().all(|host| host.id != old.id);
+        let is_removed = |old: &Host| hosts.iter().all(|host| host.id != old.id);
+        let has_crashed = |old: &Host| old.has_failed(view) && is_removed(old);
         let crashed: Vec<bool> = self.hosts.iter().map(has_crashed).collect();
         let orphaned_until = (0..SLOTS).zip(&self.by_slot).map(|(slot, &old_owner)| {
             if crashed[old_owner] { Some(now + ORPHANED_FOR) } else { self.orphaned_until(slot) }
         });
 
-        let was_host = self.hosts.iter().any(|host| host.peer.is_none());
+        let was_host = self.hosts.iter().any(Host::is_local);
         let takeover_until = if was_host { self.takeover_until } else { now + TAKEOVER };
         Self { hosts, by_slot, orphaned_until: orphaned_until.collect(), takeover_until }
     }
@@ -130,6 +137,7 @@ impl Owners {
         if now >= self.takeover_until {
             return None;
         }
+        // Without this node, the peer with the highest weight would own the slot.
         self.peers().max_by_key(|peer| weight(hash(peer.name()), slot))
     }
 

@@ -40,12 +40,13 @@ pub(super) struct Shard {
     pub(super) debts: Table,
     /// Whether `debts` has requests that no other replica knows of.
     pub(super) has_own_debts: bool,
-    /// Counts the changes that set `has_own_debts`.
+    /// Counts the changes that set `has_own_debts`, so that a transfer can tell whether it has missed any.
     pub(super) revision: u64,
     /// The debts under this replica's share of the limit, for the requests that had to fit into that share. Only
     /// time repays them, because an owner that is always a little late would otherwise renew the share.
     pub(super) share: Table,
-    /// The limit under which `share` is measured, with [`Fallback::WholeBurst`].
+    /// The limit under which `share` is measured. Only [`Fallback::WholeBurst`] sets it, because its rate changes
+    /// when the owner becomes late or recovers.
     share_limit: Option<Limit>,
     /// The debts for the requests that were allowed without the owner, until the owner has them. They are multiplied
     /// by `charge_scale`, because time repays only this replica's share of the rate.
@@ -74,6 +75,7 @@ impl Shard {
 
     /// Forgets what the owner has accepted in a transfer, which was built at `revision`.
     pub(super) fn mark_transferred(&mut self, revision: u64) {
+        // If the debts have changed since, they stay due for another transfer.
         if self.has_own_debts && self.revision == revision {
             self.has_own_debts = false;
             self.debts.clear();
@@ -90,7 +92,7 @@ impl Shard {
         (!decision.is_allowed).then_some(decision)
     }
 
-    /// Decides from this replica's share of the limit.
+    /// Decides from this replica's share of the limit, and counts an allowed request against that share.
     pub(super) fn take_share(
         &mut self,
         rules: Rules,
@@ -162,7 +164,8 @@ impl Shard {
     fn charges_to_merge(&self, rules: Rules, now: Nanos) -> (Vec<Debt>, Vec<Debt>) {
         let unscale = |debt: Debt| Debt { amount: debt.amount / self.charge_scale, ..debt };
         let charges = self.charges.debts(now).map(unscale).collect();
-        // A sum would count a request twice after a late answer or a repeated transfer. A maximum never does.
+        // `merge` adds charges, but takes the maximum of debts. A sum can count a request twice after a late answer or a
+        // repeated transfer. The fallbacks with a whole burst exist to avoid refusals, so their charges go as debts.
         if rules.fallback.has_whole_burst() { (charges, Vec::new()) } else { (Vec::new(), charges) }
     }
 

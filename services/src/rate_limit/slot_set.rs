@@ -16,7 +16,11 @@ impl SlotSet {
     pub(super) fn insert(&self, slot: u16) -> bool {
         let (word, bit) = self.position(slot);
         // Most calls only read, so that threads do not compete for the cache line.
-        word.load(Relaxed) & bit == 0 && word.fetch_or(bit, Relaxed) & bit == 0
+        if word.load(Relaxed) & bit != 0 {
+            return false;
+        }
+        let previous_word = word.fetch_or(bit, Relaxed);
+        previous_word & bit == 0
     }
 
     pub(super) fn contains(&self, slot: u16) -> bool {
@@ -42,6 +46,7 @@ impl SlotSet {
         })
     }
 
+    /// Returns the word that contains a slot's bit, and the mask of that bit.
     fn position(&self, slot: u16) -> (&AtomicU64, u64) {
         (&self.0[usize::from(slot / BITS)], 1 << (slot % BITS))
     }

@@ -1,4 +1,7 @@
 //! The state of one rate limiter on one node, and its answers to peers.
+//!
+//! Keys are hashed to *slots*, and each slot has one replica as its *owner*. A key's *debt* is its usage. If the owner
+//! is *late* with its answers, this replica decides alone, and records what it allows as *charges* for the owner.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -79,6 +82,7 @@ impl State {
         }
     }
 
+    /// Returns the time since the limiter started, in which all of its times are measured.
     pub(super) fn now(&self) -> Nanos {
         now().saturating_duration_since(self.started).as_nanos() as Nanos
     }
@@ -94,6 +98,7 @@ impl State {
 
     /// Locks the shard of a slot. The slot counts as used until a sweep finds the shard empty.
     pub(super) fn shard(&self, slot: u16) -> MutexGuard<'_, Shard> {
+        // A slot in a peer's message may be out of range.
         let slot = slot % SLOTS;
         let shard = lock(&self.shards[usize::from(slot)]);
         if self.used.insert(slot) {
@@ -134,7 +139,7 @@ impl State {
         shard.recover(self.settings.rules, self.now());
     }
 
-    /// Increments one of the [`Counters`].
+    /// Increments one of the [`Counters`]. The first count wakes the upkeep task, which moves it to the metrics.
     pub(super) fn count(&self, counter: &AtomicU64) {
         if counter.fetch_add(1, Relaxed) == 0 {
             self.needs_sweep.notify_one();
@@ -153,7 +158,7 @@ impl State {
         if let Some(owner) = self.owners().of(check.slot)
             && !check.is_redirected
         {
-            // The new owner may not have the slot's debts yet.
+            // A refusal is preferred to a redirection, because the new owner may not have the slot's debts yet.
             return self.known_refusal(check).unwrap_or_else(|| Checked::Elsewhere(owner.name().to_owned()));
         }
 
@@ -178,7 +183,8 @@ impl State {
         self.shard(slot).reset(self.settings.rules, key, capped_nanos(duration), self.now());
     }
 
-    /// Returns whether the transfer is accepted.
+    /// Merges a peer's debts and charges, except those of keys that were just reset. Returns `false` if this limiter is
+    /// closing, and so rejects the transfer.
     pub(super) fn receive(&self, Transfer { limit, slots }: Transfer) -> bool {
         if self.is_closing.load(Relaxed) {
             return false;

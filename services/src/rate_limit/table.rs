@@ -1,4 +1,5 @@
-//! A bounded table of the keys of one slot that are in debt.
+//! A bounded table of the keys of one slot that are in debt. A key's debt is its usage, as the time that must pass
+//! until the key has its whole burst again.
 //!
 //! It is a sorted list, because that needs 16 bytes for a key, and a slot has only a thousandth of all keys.
 
@@ -71,6 +72,7 @@ impl Table {
         self.entries.binary_search_by_key(&key, |entry| entry.key)
     }
 
+    /// Returns the key's own debt, or else the shared `overflow` debt, which is normally zero.
     pub(super) fn debt(&self, key: KeyId, now: Nanos) -> Nanos {
         self.own_debt(key, now).unwrap_or(self.overflow.saturating_sub(now))
     }
@@ -86,7 +88,8 @@ impl Table {
         self.entries.iter().map(move |entry| entry.debt(now)).filter(|debt| debt.amount > 0)
     }
 
-    /// Raises the debt of a key to `debt`. The table holds at most `capacity` keys.
+    /// Raises the debt of a key to `debt`, but never lowers it. A new key may evict others, because the table holds at
+    /// most `capacity` keys.
     pub(super) fn raise(&mut self, debt: Debt, now: Nanos, capacity: usize) {
         if debt.amount == 0 {
             return;
@@ -105,6 +108,7 @@ impl Table {
                 let was_refused = old.was_refused || debt.was_refused;
                 self.entries[index] = Entry::new(Debt { amount, was_refused, ..debt }, now);
             }
+            // No key could be evicted.
             Err(_) if self.len() >= capacity => self.overflow = self.overflow.max(now + debt.amount),
             Err(index) => {
                 // Double the allocation as `Vec` would, but not beyond the capacity.
@@ -125,7 +129,9 @@ impl Table {
 
         let evictable = self.entries.iter().filter(|entry| !entry.was_refused());
         let mut ranks: Vec<_> = evictable.map(|entry| entry.eviction_rank()).collect();
-        let evictions = excess.min(ranks.len().div_ceil(2));
+        // If refused keys leave few candidates, the half with the larger debts still stays.
+        let max_evictions = ranks.len().div_ceil(2);
+        let evictions = excess.min(max_evictions);
         if evictions == 0 {
             return;
         }

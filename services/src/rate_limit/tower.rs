@@ -140,6 +140,7 @@ where
 }
 
 impl<S, F> RateLimitService<S, F> {
+    /// Passes the request to the inner service, or responds with status 429 if its key is beyond the limit.
     fn limit<B, R>(
         &mut self,
         key: impl Future<Output = Option<String>> + Send + 'static,
@@ -152,7 +153,7 @@ impl<S, F> RateLimitService<S, F> {
     {
         let limiter = self.layer.limiter.clone();
         let headers = self.layer.headers.clone();
-        // Only the service that was polled is known to be ready.
+        // Only the service that was polled is known to be ready, so the future takes it and leaves a clone behind.
         let clone = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, clone);
 

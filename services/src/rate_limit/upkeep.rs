@@ -75,16 +75,18 @@ impl Extension for NodeLimiters {
 pub(super) enum Ownership {
     /// This replica offers itself, and every replica with an offer is its peer.
     Settled,
-    /// No event reports that a leave was cancelled, or that a host has appeared in the view.
+    /// The owners are polled, because no event reports that a leave was cancelled, or that a host has appeared in the
+    /// view.
     Unsettled,
 }
 
 pub(super) struct Upkeep {
     pub(super) state: Arc<State>,
     pub(super) inner: Weak<Inner>,
-    /// Held while the hosts are updated, so that this replica never has two offers. True once the limiter has been
-    /// dropped and its offer has ended, because any later offer belongs to a new limiter of the same name.
+    /// Whether the offer has been withdrawn for good, after the limiter was dropped. The lock is held while the hosts
+    /// are updated, so that this replica never has two offers.
     has_ended: Mutex<bool>,
+    /// Whether the last handle of the limiter has been dropped.
     is_stopped: AtomicBool,
     /// Ends the transfers in flight, which may be waiting for a previous owner.
     owners_changed: Notify,
@@ -116,6 +118,7 @@ impl Upkeep {
         self.is_stopped.load(Relaxed)
     }
 
+    /// Withdraws this replica's offer, and wakes the task, which then hands off the debts and ends.
     pub(super) fn stop(&self) {
         self.is_stopped.store(true, Relaxed);
         self.state.needs_sweep.notify_one();
@@ -147,6 +150,7 @@ impl Upkeep {
             self.hand_off(now() + HANDOFF_TIMEOUT).await;
         };
 
+        // Only the first branch ever completes. The others keep running during the handoff, which needs the transfers.
         tokio::select! {
             biased;
             () = until_dropped => {}
@@ -178,6 +182,7 @@ impl Upkeep {
         self.state.is_closing.store(is_closing, Relaxed);
 
         let should_offer = !is_closing && !self.is_outranked(&inner, &node);
+        // After the end, an offer of this node belongs to a new limiter of the same name, and must not be withdrawn.
         let own_offer = if *has_ended { None } else { owners::own_offer(&inner.read(), &self.state.name) };
         *has_ended = is_stopped;
         let offer_result = self.update_offer(&inner, own_offer, should_offer);
@@ -209,9 +214,11 @@ impl Upkeep {
             Some(number) if !should_offer => inner.end(number, Ended::Stopped),
             None if should_offer => {
                 let offer = owners::offer(&self.state.name);
-                let is_alive = Arc::new(|| true);
+                // An offer has no actor that could stop, and no handler of its own.
+                let is_connected = Arc::new(|| true);
+                let on_end = None;
                 let registration =
-                    Registration::register_shared(inner, offer, is_alive, None, |_, _| Ok(None))?;
+                    Registration::register_shared(inner, offer, is_connected, on_end, |_, _| Ok(None))?;
                 // The registry must not own a registration, which would keep the registry alive.
                 registration.detach();
             }
@@ -241,11 +248,12 @@ impl Upkeep {
     async fn keep_transferring(&self) {
         let mut running = FuturesUnordered::new();
         let mut busy_owners = SortedSet::new();
-        let mut wake = Box::pin(self.next_transfer());
+        let mut search_is_due = Box::pin(self.wait_for_transfers());
 
         loop {
             tokio::select! {
                 biased;
+                // Cancels the transfers in flight. Their slots stay due, and go to the new owners.
                 () = self.owners_changed.notified() => {
                     running = FuturesUnordered::new();
                     busy_owners = SortedSet::new();
@@ -253,8 +261,8 @@ impl Upkeep {
                 Some(owner_id) = running.next() => {
                     busy_owners.remove(&owner_id);
                 }
-                () = &mut wake => {
-                    wake.set(self.next_transfer());
+                () = &mut search_is_due => {
+                    search_is_due.set(self.wait_for_transfers());
                     for (owner_id, (owner, slots)) in self.due_transfers() {
                         let was_idle = busy_owners.insert(owner_id.clone());
                         if was_idle {
@@ -269,12 +277,13 @@ impl Upkeep {
         }
     }
 
-    async fn next_transfer(&self) {
+    async fn wait_for_transfers(&self) {
         sleep(TRANSFER_PAUSE).await;
         self.state.has_transfers.notified().await;
     }
 
-    /// Returns the slots that have debts or charges for another owner, by owner.
+    /// Returns the slots that have debts or charges for another owner, by owner. In the slots that this replica owns, the
+    /// charges need no transfer, so this adds them to the debts.
     fn due_transfers(&self) -> SlotsByOwner {
         let mut by_owner = SlotsByOwner::default();
         for slot in self.state.used_slots() {
@@ -294,7 +303,7 @@ impl Upkeep {
         by_owner
     }
 
-    /// Stops at the first failure. The remaining slots stay due.
+    /// Sends the usage in `slots` to their owner, in batches. Stops at the first failure, and the remaining slots stay due.
     async fn transfer_to(&self, owner: &Peer, mut slots: &[u16]) {
         let rules = self.state.settings.rules;
         while !slots.is_empty() {
@@ -311,7 +320,9 @@ impl Upkeep {
                 revisions.push(shard.revision);
             }
 
-            if keys > 0 && !matches!(owner.ask(&transfer, TRANSFER_TIMEOUT).await, Ok(true)) {
+            // A batch whose debts have all been repaid needs no message.
+            let is_done = keys == 0 || matches!(owner.ask(&transfer, TRANSFER_TIMEOUT).await, Ok(true));
+            if !is_done {
                 return;
             }
             for (part, revision) in transfer.slots.iter().zip(revisions) {
@@ -329,13 +340,14 @@ impl Upkeep {
             has_peers && now() < successor_deadline && self.own_keys() > 0
         };
 
-        let wait_for_transfers = async {
+        // `keep_transferring` sends the debts. This loop only wakes it, until nothing is left.
+        let all_transferred = async {
             while self.follow_hosts().is_ok() && (has_transfers() || awaits_successor()) {
                 self.state.has_transfers.notify_one();
                 sleep(TRANSFER_PAUSE).await;
             }
         };
-        let _ = timeout_at(deadline.into(), wait_for_transfers).await;
+        let _ = timeout_at(deadline.into(), all_transferred).await;
         self.forget_own_debts();
     }
 

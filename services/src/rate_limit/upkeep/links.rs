@@ -13,9 +13,11 @@ use crate::rate_limit::messages::{TRANSFER_TIMEOUT, Transfer};
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
 impl Upkeep {
-    /// Never returns. Needs no timer while no peer is a host.
+    /// Sends an empty message to each new owner at once, and to all owners in each round. Never returns, and needs no
+    /// timer while no peer owns keys.
     pub(super) async fn keep_links_open(&self) {
         let keepalive = Transfer::empty(self.state.settings.rules.limit);
+        // The peers that have had their message in this round.
         let mut contacted = Vec::new();
         let mut next_round = Instant::now() + KEEPALIVE_INTERVAL;
         loop {

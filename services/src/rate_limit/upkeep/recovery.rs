@@ -21,6 +21,7 @@ impl Upkeep {
             let mut by_owner = SlotsByOwner::default();
             for slot in self.state.late_slots() {
                 let Some(owner) = self.state.owners().of(slot).cloned() else {
+                    // This replica has become the owner.
                     self.state.mark_recovered(slot);
                     continue;
                 };
@@ -31,6 +32,7 @@ impl Upkeep {
         }
     }
 
+    /// Marks the slots as recovered if their owner accepts an empty transfer in time. Otherwise, schedules another probe.
     async fn probe(&self, owner: &Peer, slots: &[u16]) {
         let settings = self.state.settings;
         let probe = Transfer::empty(settings.rules.limit);

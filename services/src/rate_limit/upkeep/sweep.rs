@@ -1,4 +1,7 @@
 //! Drops the repaid keys of a rate limiter, and updates its metrics.
+//!
+//! A key is *repaid* once it has its whole burst again, so dropping it loses nothing. A key is *forgotten* if a full
+//! table has evicted it before that.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
@@ -38,7 +41,8 @@ impl Upkeep {
         }
     }
 
-    /// Drops the repaid keys of the `swept` slots. Returns the numbers of stored and of newly forgotten keys in all slots.
+    /// Drops the repaid keys of the `swept` slots, and marks empty slots as unused. Returns the numbers of stored and of
+    /// newly forgotten keys in all slots.
     fn sweep_slots(&self, swept: Range<u16>) -> (u64, u64) {
         let now = self.state.now();
         let mut keys = 0;
@@ -70,6 +74,7 @@ impl Upkeep {
         (keys, forgotten)
     }
 
+    /// Moves the counters to the metrics, and logs fallbacks and forgotten keys.
     fn report(&self, keys: u64, forgotten: u64) {
         let counters = &self.state.counters;
         let fallbacks = counters.fallbacks.swap(0, Relaxed);
