@@ -164,7 +164,9 @@ impl KubernetesLeaseStore {
             }
 
             let patch = current.patch_for(name, value)?;
+            // The version number must grow more slowly than the starting number of a recreated Lease does.
             sleep(MIN_WRITE_INTERVAL).await;
+
             // Unlike a PUT, a PATCH cannot create a Lease that was deleted after the read.
             let response = self.client.send(Method::PATCH, &path, Some(patch)).await?;
 

@@ -219,6 +219,7 @@ fn swap_statement(name: &str, number: i64, value: &[u8]) -> Result<String, Strin
     let name = literal(name)?;
     let value = format!("decode('{}', 'hex')", HEXLOWER.encode(value));
 
+    // A name that was never written has the number 0, and no row.
     let statement = if number == 0 {
         format!(
             "INSERT INTO memberlist_register (name, number, value) VALUES ({name}, 1, {value}) \
@@ -306,7 +307,7 @@ fn read_options(connection_string: &str) -> io::Result<Options> {
         )));
     }
 
-    // The order of the hosts cannot change, because the replicas of two releases must use the same server.
+    // Adopting libpq's rule could make the replicas of two releases use different servers, so this only warns.
     if options.repeats_host {
         tracing::warn!(
             "the PostgreSQL connection string sets the host twice; the lease store tries the first host \

@@ -140,6 +140,7 @@ impl Client {
         request: Request<Full<Bytes>>,
     ) -> Result<Response, String> {
         let Connection { mut sender, driver } = connection;
+        // The request makes progress only while the driver is polled. `drive` leaves `None` if the connection closes.
         let mut driver = Some(driver);
         let result = tokio::select! {
             result = round_trip(&mut sender, request) => result,

@@ -19,7 +19,7 @@ const VALUE: &str = "actix-memberlist/value";
 const NUMBERS_PER_SECOND: u64 = 100;
 
 /// The delay between the read and the write of a compare-and-swap. Each successful write has read its
-/// predecessor, so this delay limits the write rate of all hosts together.
+/// predecessor, so this delay limits the write rate of all hosts together, to half of [`NUMBERS_PER_SECOND`].
 pub(super) const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(2 * 1000 / NUMBERS_PER_SECOND);
 
 /// The maximum size of a value, in bytes. Kubernetes limits an object's annotations to 256 KiB.

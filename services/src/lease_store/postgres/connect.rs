@@ -131,13 +131,15 @@ impl Connector {
             Host::Unix(directory) => {
                 // libpq ignores `sslmode` on Unix sockets.
                 config.host_path(directory).ssl_mode(SslMode::Disable);
-                self.connect_to_address(config, self.connect_timeout(1)).await
+                let address_count = 1;
+                self.connect_to_address(config, self.connect_timeout(address_count)).await
             }
         }
     }
 
     /// Returns at least one address of a host.
     async fn resolve(&self, name: &str, port: u16) -> Result<Vec<IpAddr>, String> {
+        // The lookup may take as long as connecting to a host with a single address.
         let time_limit = self.connect_timeout(1);
         let addresses: Vec<IpAddr> = match timeout(time_limit, lookup_host((name, port))).await {
             Ok(Ok(addresses)) => addresses.map(|address| address.ip()).collect(),
@@ -213,10 +215,12 @@ impl Rotation {
             let skip_guard = SkipOnDrop { rotation: self, index, count };
             match attempt(index).await {
                 Ok(connection) => {
+                    // Disarms the guard, so that this candidate stays first.
                     std::mem::forget(skip_guard);
                     self.first.store(index, Relaxed);
                     return Ok(connection);
                 }
+                // The only candidate needs no position in its error.
                 Err(error) if count == 1 => return Err(error),
                 Err(error) => errors.push((index, error)),
             }

@@ -140,7 +140,10 @@ impl Parsed {
             "sslmode" => self.tls.mode = Some(value.tls_mode()?),
             "ssl" => {
                 value.require_one_of(&["true"], "true; use `sslmode` for other modes")?;
-                self.tls.mode = self.tls.mode.max(Some(Mode::Require));
+                // This option must not weaken a mode that verifies the server.
+                if self.tls.mode.is_none_or(|mode| mode < Mode::Require) {
+                    self.tls.mode = Some(Mode::Require);
+                }
             }
             "sslrootcert" => self.tls.roots = value.path()?,
             "sslcert" => self.tls.certificate = value.path()?,
@@ -235,10 +238,11 @@ impl Parsed {
             Some(Host::Tcp(name)) if !name.is_empty() => Host::Tcp(name.clone()),
             #[cfg(unix)]
             Some(directory @ Host::Unix(_)) if address.is_none() => directory.clone(),
+            // Without a host name, the address also serves as the name.
             _ => Host::Tcp(address?.to_string()),
         };
 
-        // Otherwise the last port applies, so that `?port=` overrides the port of a URL's only host.
+        // Unless each server has its own port, the last port applies. `?port=` thus overrides that of a URL's only host.
         let has_port_per_server = self.ports.len() == server_count;
         let port = if has_port_per_server { self.ports.get(index) } else { self.ports.last() };
         Some(Server { host, address, port: port.copied().unwrap_or(DEFAULT_PORT) })

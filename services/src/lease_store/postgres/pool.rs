@@ -129,6 +129,7 @@ impl Pool {
         let sent_at = Instant::now();
         slot.state = SlotState::Running { until: sent_at + OVERDUE_AFTER };
 
+        // This becomes `None` if the statement is overdue and gives up its slot. Its connection is then not kept.
         let mut slot = Some(slot);
         let query = connection.query(&message);
         let response = self.await_response(query, sent_at, &mut slot, on_progress).await?;
@@ -154,7 +155,8 @@ impl Pool {
         }
 
         self.close_idle();
-        // The permit is held until this function returns.
+        // The statement continues on the spare permit, if that is free, so that another call can use its slot. The permit
+        // is held until this function returns.
         let spare_permit = self.spare.try_acquire();
         if spare_permit.is_ok() {
             *slot = None;
@@ -218,19 +220,23 @@ struct TakenSlot<'a> {
     state: SlotState,
 }
 
+/// How far a call has got. It determines when the slot can be used again, if the call ends now.
 enum SlotState {
     Connecting,
     /// A statement has been sent, and its backend may be busy until this time.
     Running {
         until: Instant,
     },
+    /// The server has responded, and the connection can be reused.
     Done(Connection),
+    /// The call has ended, and the connection cannot be reused.
     Broken,
 }
 
 impl Drop for TakenSlot<'_> {
     fn drop(&mut self) {
-        if matches!(self.state, SlotState::Running { .. } | SlotState::Broken) {
+        let is_connection_lost = matches!(self.state, SlotState::Running { .. } | SlotState::Broken);
+        if is_connection_lost {
             self.pool.close_idle();
         }
 

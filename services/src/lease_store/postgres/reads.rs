@@ -28,6 +28,7 @@ pub(super) struct Reads {
     newest_by_name: Mutex<HashMap<String, NewestRead>>,
 }
 
+/// The latest read of a name. The references are weak, so that only its callers keep a read alive.
 struct NewestRead {
     read: Option<WeakShared<Read>>,
     /// True until the read is sent, or has failed.
@@ -55,6 +56,7 @@ impl Reads {
         start: impl FnOnce(Box<OnProgress>) -> Read + Send + 'static,
     ) -> Shared<Read> {
         let mut newest_by_name = lock(&self.newest_by_name);
+        // Forgets the names whose reads have all ended.
         newest_by_name.retain(|_, newest| newest.turn.strong_count() > 0);
 
         let previous = newest_by_name.get(name);
@@ -62,6 +64,7 @@ impl Reads {
             return read;
         }
 
+        // The new read queues behind the previous one by sharing its lock.
         let turn = previous.and_then(|previous| previous.turn.upgrade()).unwrap_or_default();
         let weak_turn = Arc::downgrade(&turn);
         let is_joinable = Arc::new(AtomicBool::new(true));
@@ -81,6 +84,7 @@ async fn read_in_turn(
 ) -> Outcome {
     let mut turn_guard = Some(turn.lock_owned().await);
 
+    // The callback owns the turn, which therefore ends with the read at the latest.
     let on_progress = {
         let is_joinable = is_joinable.clone();
         move |progress| match progress {
@@ -96,6 +100,8 @@ async fn read_in_turn(
     // The password function and the TLS connector are application code. Their panic would otherwise poison the
     // read for all callers that join it later.
     let outcome = AssertUnwindSafe(read).catch_unwind().await;
+
+    // The read may have failed before it was sent.
     is_joinable.store(false, SeqCst);
     outcome.unwrap_or_else(|_| Err("the read panicked; see the process's standard error".into()))
 }

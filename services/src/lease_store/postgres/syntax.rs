@@ -50,7 +50,8 @@ pub(super) fn split(text: &str) -> Result<Vec<Pair>, String> {
         pairs
     };
 
-    // If the password is not escaped, its rest can look like further options.
+    // If a `password=` option is not escaped, its rest can look like further options. A password before a URL's `@` has
+    // a known end, and is not marked.
     let password_index = pairs.iter().position(|pair| pair.key == "password" && pair.may_be_secret);
     if let Some(index) = password_index {
         for pair in &mut pairs[index..] {
@@ -114,6 +115,7 @@ fn split_credentials(url: &str) -> (Option<&str>, &str) {
         return (None, url);
     }
 
+    // A host contains no `@`, so the credentials extend to the last `@` before the path or the query.
     let hosts_end = match url[first_at_sign..].find(['/', '?']) {
         Some(offset) => first_at_sign + offset,
         None => url.len(),
@@ -238,6 +240,7 @@ fn has_swallowed_options(pair: &Pair, has_host: bool) -> bool {
         }
         "hostaddr" | "port" => true,
         "password" => false,
+        // Other values may contain a semicolon, so only a missing host suggests that one has swallowed it.
         _ => !has_host,
     }
 }

@@ -122,10 +122,12 @@ impl TlsOptions {
         }
 
         let mode = self.mode();
+        // The error of the attempt without TLS, which `allow` makes before the attempt with TLS, and `prefer` after it.
         let mut plaintext_error = None;
         if mode == Mode::Allow {
             match connect_without_tls(&config).await {
                 Ok(connection) => return Ok(connection),
+                // The server has refused the login, and may accept it with TLS.
                 Err(error) if error.as_db_error().is_some() => plaintext_error = Some(describe(&error)),
                 Err(error) => return Err(describe(&error)),
             }
@@ -141,7 +143,8 @@ impl TlsOptions {
             Err(error) => error,
         };
 
-        // A server may offer TLS, and then fail the handshake or admit this user only without TLS.
+        // A server may offer TLS, and then fail the handshake or admit this user only without TLS. If it offers none,
+        // tokio-postgres has already used plaintext.
         if mode == Mode::Prefer && has_handshake_started.load(Relaxed) && !is_read_only(&tls_error) {
             match connect_without_tls(&config).await {
                 Ok(connection) => return Ok(connection),
