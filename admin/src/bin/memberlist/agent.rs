@@ -67,6 +67,7 @@ pub(crate) async fn run(options: Options, target: Target, is_json: bool) -> Resu
         }
     };
 
+    // Shut down gracefully, unless the operator sends a second signal.
     notify_systemd(NotifyState::Stopping);
     reload.save_tags(&node);
     let shutdown = async {
@@ -189,11 +190,14 @@ async fn run_until_stopped(
     signals: &mut Signals,
     reload: &mut Reload,
 ) -> Result<StopReason, Failure> {
-    // systemd recommends two keep-alive notifications per watchdog period. Without a watchdog, the timer is never
-    // polled, so any period will do. `interval` panics if the period is zero.
+    // systemd recommends two keep-alive notifications per watchdog period.
     let keep_alive_period = sd_notify::watchdog_enabled().map(|period| period / 2);
-    let mut keep_alive = interval(keep_alive_period.unwrap_or(LEAVE_TIMEOUT).max(Duration::from_millis(1)));
+    // Without a watchdog, the timer is never polled, so any period will do. `interval` panics if the period is zero.
+    let unused_period = Duration::from_secs(5);
+    let mut keep_alive = interval(keep_alive_period.unwrap_or(unused_period).max(Duration::from_millis(1)));
+
     let mut file_check = interval(FILE_CHECK_INTERVAL);
+    // Only the end of this stream matters, which shows that the node has stopped.
     let mut events = std::pin::pin!(node.events(Replay::None));
 
     loop {

@@ -29,6 +29,7 @@ impl Certificates {
 
     /// Replaces the current certificates and their file paths with those in `new`.
     pub(crate) fn replace(&mut self, new: Self) {
+        // The running node shares `self.tls`, so that handle is updated in place and kept.
         self.tls.replace(&new.tls);
         self.tls.set_use(new.tls.uses());
         *self = Self { tls: self.tls.clone(), ..new };

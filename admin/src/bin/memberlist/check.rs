@@ -61,6 +61,7 @@ fn check_node(settings: Settings, problems: &mut Problems) -> Option<String> {
             field if addresses.depends_on_network(field) => {
                 effect = Some(format!("fail to start on this host: {why}"));
             }
+            // The remaining errors are problems. These fields have other names in the settings file.
             "meta" => problems.add("tags", why),
             field @ ("cidrs_allowed" | "gossip_verify_incoming") => {
                 problems.add(&format!("cluster.{field}"), why);
@@ -80,7 +81,7 @@ fn check_files(settings: &Settings, problems: &mut Problems) {
         problems.check("keyring_file", check_keyring(path));
     }
 
-    // The default path of the socket contains the node's name.
+    // The default path of the socket contains the node's name, so a problem with that path is one with the name.
     let setting = if path_in_file(settings, "socket").is_some() { "socket" } else { "name" };
     problems.check(setting, check_socket(&settings.socket));
 }

@@ -73,7 +73,7 @@ impl Target {
     }
 
     /// Fails if an option that selects a node, such as `--node` or `--url`, was given. Call this for commands
-    /// that do not contact a running node.
+    /// that do not contact a running node. `allows_socket` is for the agent, which listens on `--socket` itself.
     pub(crate) fn check_unused(&self, allows_socket: bool) -> Result<(), Failure> {
         let flag = if self.node.is_some() {
             "--node"

@@ -63,6 +63,7 @@ fn valid_settings(
     mut preset: Option<Preset>,
     problems: &mut Problems,
 ) -> File {
+    // Each iteration changes the table and starts again. `file` is the last version that could be deserialized.
     let mut file = File::default();
     loop {
         match deserialize(&table) {
@@ -76,7 +77,7 @@ fn valid_settings(
             }
         }
 
-        // The allowed ranges depend on the preset, so the preset is applied before the validation.
+        // The allowed ranges depend on the preset, so the override is applied once, before the first validation.
         if let Some(preset) = preset.take() {
             set_preset(table.get_mut(), preset);
             continue;
@@ -438,7 +439,8 @@ fn cluster_setting_names() -> Vec<String> {
 
 /// Returns the field names of a type, taken from serde's error for an unknown field.
 fn field_names<T: DeserializeOwned>() -> Vec<String> {
-    let Err(error) = toml::from_str::<T>("'' = 0") else { return Vec::new() };
+    let unknown_field = "'' = 0";
+    let Err(error) = toml::from_str::<T>(unknown_field) else { return Vec::new() };
     // The message quotes the unknown name in backticks, and then each expected name.
     let quoted_names = error.message().split('`').skip(1).step_by(2);
     quoted_names.skip(1).map(str::to_owned).collect()

@@ -154,13 +154,14 @@ impl Reload {
 
     /// Updates the node's tags to reflect the changes in the reloaded settings.
     async fn set_tags(&mut self, node: &Cluster, configured: Tags) -> Result<(), Failure> {
+        // The reload starts from the saved tags, which must first include the changes that commands have made.
         self.save_tags(node);
         let tags = self.tags.lock().tags_after_reload(&configured);
         if tags != *node.view().local().tags() {
             node.set_tags(tags.clone()).await.map_err(Failure::refused)?;
         }
         // A failure is logged and retried.
-        let _ = self.tags.lock().keep(configured, tags);
+        let _ = self.tags.lock().store(configured, tags);
         Ok(())
     }
 }

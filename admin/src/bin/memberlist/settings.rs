@@ -203,7 +203,7 @@ impl Settings {
         let addresses = Addresses::new(&options, &file);
         let seeds = CurrentSeeds::new(choose_seeds(&options, &file));
 
-        // The settings that can have further problems.
+        // These settings name files or need parsing, so they can add problems.
         let keys = read_keys(&options, &file, &mut problems);
         let (http, access) = read_http_settings(options.http, file.http.as_ref(), target, &mut problems);
         let certificates = file.tls.as_ref().and_then(|files| read_certificates(files, &mut problems));
@@ -332,6 +332,7 @@ enum Secret<T> {
 impl SecretSources<'_> {
     /// Reads the secret from the first source that is configured.
     fn read<T: FromStr<Err: Display>>(&self, problems: &mut Problems) -> Secret<T> {
+        // A problem gets a line number only if the settings file is the source.
         let mut setting = NOT_IN_FILE;
         let (source, contents) = if let Some(path) = self.flag_path {
             (path.display().to_string(), read_text_file(path))

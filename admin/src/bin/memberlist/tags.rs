@@ -96,7 +96,7 @@ impl PersistedTags {
 
         self.record = saved;
         // A failure is logged and retried.
-        let _ = self.keep(configured.clone(), tags);
+        let _ = self.store(configured.clone(), tags);
         Ok(())
     }
 
@@ -122,12 +122,12 @@ impl PersistedTags {
         if *tags == self.record.tags && !self.is_unsaved {
             return Ok(());
         }
-        self.keep(self.record.settings.clone(), tags.clone())
+        self.store(self.record.settings.clone(), tags.clone())
     }
 
     /// Saves the node's effective tags to the tags file, together with the tags that are currently configured in
     /// the settings. Logs the first of consecutive failures.
-    pub(crate) fn keep(&mut self, configured: Tags, effective: Tags) -> io::Result<()> {
+    pub(crate) fn store(&mut self, configured: Tags, effective: Tags) -> io::Result<()> {
         let record = Record { node: self.record.node.clone(), tags: effective, settings: configured };
         if record == self.record && !self.is_unsaved {
             return Ok(());

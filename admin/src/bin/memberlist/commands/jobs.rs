@@ -118,7 +118,7 @@ async fn wait_for_result(node: &Client, started_job: &Value, is_json: bool) -> R
         let job = items(&response["jobs"]).iter().find(|job| job["name"] == started_job["name"]);
         let run = job.and_then(|job| find_run(job, started_run));
 
-        // Only the owner's list of runs is certain to be current.
+        // Only the owner's list of runs is certain to be current. Without an owner, a missing run may still reappear.
         let has_owner = job.is_some_and(|job| job["owner"].is_string());
         if has_owner {
             owner_last_seen = Instant::now();

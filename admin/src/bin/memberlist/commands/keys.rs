@@ -159,6 +159,7 @@ fn describe_failed_rollout(response: &Value, setting: &str) -> String {
     format!("{setting} {outcome}{failed_nodes}\n{}", remedy(response))
 }
 
+/// Returns what to do after a failed rollout. Only the response to a key rotation has the field `key`.
 fn remedy(response: &Value) -> &'static str {
     if response["needs_force"] != true {
         "Repeat the command when these nodes are back. If a node will not return, run `force-leave` for it first"

@@ -145,6 +145,7 @@ async fn list(node: &Client, name: Option<&str>, is_json: bool) -> Result<(), Fa
     let mut response = node.get("/v1/maps").await?;
     if let Some(name) = name {
         retain_named(&mut response, "maps", name)?;
+        // The word `list` selects all maps, so the first map may have another name.
         let map = &response["maps"][0];
         if map["name"] == name && map["exposed"] == true {
             return print_contents(node, &path_of_map(name), is_json, describe_entries).await;

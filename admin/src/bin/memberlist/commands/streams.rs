@@ -84,6 +84,7 @@ async fn read_stream(
     should_reconnect: bool,
     mut on_event: impl FnMut(Value) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
+    // Each outage is reported once. It ends with the next event.
     let mut is_outage_reported = false;
     loop {
         let stream = node.events(path, |event| {
