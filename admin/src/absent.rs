@@ -67,6 +67,7 @@ pub(crate) async fn all(admin: &AdminState) -> BTreeMap<String, String> {
     for (peer, report) in &reports {
         let Ok(report) = report else { continue };
         for name in &report.expected_back {
+            // For a member in this node's view, only this node's own expectation counts, which is added below.
             let is_known_locally = view.get(name).is_some();
             if !is_known_locally && !descriptions.contains_key(name) {
                 descriptions.insert(name.clone(), format!("{name} is absent, and {peer} expects it back"));

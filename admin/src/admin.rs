@@ -201,7 +201,8 @@ impl Admin {
     /// An application that runs a [`GracefulShutdown`](actix_memberlist::GracefulShutdown) does not need this method,
     /// because the request begins that shutdown. This method then returns at the end of the shutdown.
     pub async fn left(&self) {
-        // In this order, a cancelled call does not consume the notification.
+        // The notification arrives when the shutdown begins, but is awaited last. Otherwise, a call that is cancelled
+        // before the node has stopped would consume it.
         let shut_down = async {
             stopped(&self.state.node).await;
             self.state.shutdown_requested.notified().await;
@@ -229,6 +230,7 @@ async fn guard(
 
     let permit = admin.request_permits.try_acquire().map_err(|_| Refused::busy("requests"));
     let authorized = access.check(request.request(), &admin);
+    // An authorization error takes precedence. The permit is held until the handler has responded.
     match authorized.and(permit) {
         Ok(_permit) => next.call(request).await,
         Err(refused) => Ok(request.into_response(refused.error_response())),

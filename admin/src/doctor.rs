@@ -3,7 +3,8 @@
 //! The node that receives the request builds a list of [`Cause`]s in three steps.
 //!
 //! 1. **Collect.** The node requests a [`Report`] from every live member. A [`Finding`] has a [`Kind`], its
-//!    culprits (the members at fault) and an age. Findings have three sources:
+//!    culprits (the members at fault) and an age. It is [`Located`] at the node where it was found. Findings have
+//!    three sources:
 //!    - Each member checks itself ([`local`]) and includes the findings in its report.
 //!    - The queried node reports the dead and unreachable members in its own view ([`failed`]), and the members
 //!      that sent no report.

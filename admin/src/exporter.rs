@@ -43,7 +43,7 @@ impl Exporter {
     }
 
     fn render_metrics(&self, mut snapshot: Metrics) -> String {
-        // The series of shared maps must not reach the long-lived recorder.
+        // Shared maps are rendered separately, because the long-lived recorder would keep the series of closed maps.
         let maps_text = render_maps(&snapshot);
         snapshot.maps.clear();
 

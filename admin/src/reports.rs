@@ -128,7 +128,7 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    /// Returns the report of this node.
+    /// Returns the report of this node. Building it also records when the node's problems and settings were first seen.
     fn local(admin: &AdminState) -> Self {
         let metrics = admin.node.metrics();
 
@@ -195,7 +195,7 @@ impl Reporter {
 
         let is_check_due = local::tick(&admin);
         if is_check_due {
-            // These two calls date the changes that happen between two queries, so their results are not needed.
+            // These calls record when the settings and the readiness change, so that a later report has accurate ages.
             Report::record_settings(&admin);
             admin.record_probe();
             ctx.spawn(wrap_future(local::check(admin)));
@@ -232,6 +232,7 @@ impl Handler<AskReports> for Reporter {
             let members = names.iter().filter_map(|name| view.get(name));
             let ids = members.map(|member| member.id.clone()).take(MAX_DIRECT).collect();
 
+            // This node is the relay, and so belongs to the group itself.
             let mut reports = ask_directly(&admin, ids).await;
             let local_report = Report::local(&admin);
             reports.insert(view.local().name().to_owned(), Ok(local_report));

@@ -87,7 +87,8 @@ impl ClusterData {
     pub async fn actors(&self) -> Survey<ActorStatus> {
         let mut groups = survey::<ActorStatus>(&self.node).await;
         for group in &mut groups.items {
-            // Hosts of version 0.1.4 report only `lost_slots`, which counts a slot again for each loss.
+            // Hosts of version 0.1.4 report only `lost_slots`. It counts a slot again for each loss, so it can exceed
+            // the number of slots.
             let slots = group.maybe_lost_slots.max(group.lost_slots).min(SLOTS);
             group.percent_maybe_lost = (100 * slots).div_ceil(SLOTS);
         }

@@ -127,6 +127,7 @@ impl<K: Shareable + Clone, V: Shareable> ExposedMap for SharedMap<K, V> {
         counts.unchanged = insertions.iter().filter(|(key, value)| has_value(self, key, value)).count();
         changes.extend(insertions.into_iter().map(|(key, value)| (key, Some(value))));
 
+        // `changes` has the removals first, and then the entries in the order of the file.
         let describe_change = |index: usize| {
             if index < counts.removed {
                 "a removal".to_owned()
@@ -159,7 +160,7 @@ impl<K: Shareable + Clone, V: Shareable> ExposedMap for SharedMap<K, V> {
 struct ParsedFile<K, V> {
     /// The entries, in the order of the file.
     insertions: Vec<(K, V)>,
-    /// The result of [`format_key`] for each key. Keys are compared by this text.
+    /// The text of each key, by which keys are compared. `None` stands for a key that cannot be written as JSON.
     key_texts: BTreeSet<Option<String>>,
 }
 
@@ -264,7 +265,8 @@ fn parse_key<K: DeserializeOwned>(text: &str) -> Result<K, String> {
     }
 }
 
-/// Reads a value from the command line. Text that is not JSON of the right type is a string, without any unquoting.
+/// Reads a value from the command line: as JSON if that yields a `V`, and otherwise as a string. Text in quotes is
+/// always a string, and keeps its quotes.
 fn parse_value<V: DeserializeOwned>(text: &str) -> Result<V, String> {
     let is_quoted = text.trim_start().starts_with('"');
     if is_quoted || !is_json(text) {

@@ -26,6 +26,7 @@ impl Status for JobStatus {
     fn merge(&mut self, other: Self) {
         let recency = |job: &Self| {
             let latest_start = job.runs.first().map(|run| run.started);
+            // `false` sorts before `true`, and a job without runs before a job with runs.
             (job.owner.is_some(), latest_start)
         };
         if recency(&other) > recency(self) {

@@ -62,6 +62,7 @@ pub(super) async fn survey<T: Status>(node: &Cluster) -> Survey<T> {
     let request = AskData { subject: T::SUBJECT.to_owned() };
     let replies = node.ask_all(Select::Only(peers), &request, ANSWER_TIMEOUT);
     let (mut items, mut replies) = tokio::join!(T::of_node(node), replies.collect::<Vec<_>>());
+    // The result must not depend on the order in which the replies arrive.
     replies.sort_by(|(left_id, _), (right_id, _)| left_id.cmp(right_id));
 
     let mut missing = Vec::new();

@@ -51,6 +51,7 @@ impl TopicStatus {
         (is_summary, is_healthy, busiest_first)
     }
 
+    /// Adds the counts of another topic on the same member.
     fn add_counts(&mut self, other: &Self) {
         self.subscribers = self.subscribers.saturating_add(other.subscribers);
         self.per_second = self.per_second.saturating_add(other.per_second);
@@ -132,6 +133,7 @@ impl Status for TopicStatus {
         format!("{:?} {}", self.name, self.kind)
     }
 
+    /// Several members receive the same messages, so a sum would count each message repeatedly.
     fn merge(&mut self, other: Self) {
         self.subscribers = self.subscribers.saturating_add(other.subscribers);
         self.per_second = self.per_second.max(other.per_second);

@@ -41,6 +41,7 @@ impl Cause {
         let nodes: Vec<_> = group.iter().map(|located| located.node.as_str()).collect();
         let (summary, culprits) = match &finding.culprits {
             Some(culprits) => (finding.text.clone(), culprits.clone()),
+            // Such a finding blames the node at which it was found, but its text does not name that node.
             None => (format!("{}: {}", list_names(&nodes), finding.text), to_strings(&nodes)),
         };
 
@@ -106,10 +107,10 @@ fn group_by_cause(findings: &[Located]) -> Vec<Vec<&Located>> {
         // A merged finding shows only one text, which could hide the earliest expiry of several certificates.
         let expiry = (finding.about == Kind::Certificate).then_some(&finding.text);
         let key = (finding.cause(), expiry);
-        let index = *group_indexes.entry(key).or_insert(groups.len());
-        if index == groups.len() {
+        let index = *group_indexes.entry(key).or_insert_with(|| {
             groups.push(Vec::new());
-        }
+            groups.len() - 1
+        });
 
         let is_first_of_node = seen.insert((index, &located.node));
         if is_first_of_node {
@@ -214,11 +215,16 @@ impl Faults {
             // single path blames both ends.
             Kind::Reach => is_any_in(culprits, &self.flapping),
             Kind::Loss => is_any_in(culprits, &self.flapping) || are_all_in(culprits, &self.paused),
-            // A node that joined after the refused member was lost knows only that member's address.
-            Kind::Refused => finding.involves.is_empty() && are_all_in(culprits, &self.named_refused_hosts),
+            // A node that joined after the refused member was lost knows only that member's address. A refusal that
+            // names the member is preferred. Such a refusal blames the name, and involves the address.
+            Kind::Refused => {
+                let blames_address = finding.involves.is_empty();
+                blames_address && are_all_in(culprits, &self.named_refused_hosts)
+            }
             Kind::Dead => self.only_look_dead(culprits),
             Kind::Unreachable => are_all_in(culprits, &self.flapping) || self.only_look_dead(culprits),
-            // A refusal blames the refused member. The view shows that the other nodes accept that member.
+            // The refusal blames the refused member. If the other nodes accept that member, the refusing node may be at
+            // fault instead, which only the finding about its view shows.
             Kind::Views if self.is_alone_in_refusing(located) => false,
             kind if kind.can_be_side_effect() => {
                 are_all_in(culprits, &self.disturbed) || is_any_in(&finding.involves, &self.disturbed)

@@ -74,7 +74,8 @@ fn group_by_clock<'a>(reports: &ReportsByName<'a>) -> Vec<Group<'a>> {
         .collect()
 }
 
-/// Returns a finding for each group except the largest. `describe` compares such a group with the largest group.
+/// Returns a finding for each group except the largest. `describe` compares such a group with the largest group, and
+/// `setting_age` selects the age of the compared setting from a report's ages.
 fn blame_minorities(
     mut groups: Vec<Group<'_>>,
     setting_age: fn(SettingAges) -> u64,

@@ -2,6 +2,8 @@
 //!
 //! A member is flapping if it keeps failing and recovering. Such a member can be put on probation (flap damping):
 //! its peers then treat it as dead until it has been stable for a while.
+//!
+//! The culprits of a finding are the members that it blames. [`Kind::Cut`] is the finding about a partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -124,6 +126,7 @@ pub(super) fn missed_by_this_node(
     for mut located in reported {
         match (&located.finding.about, located.finding.culprits.as_deref()) {
             (Kind::Flapping, Some([name])) => {
+                // One report suffices for this node, which cannot observe its own crash loop.
                 let is_credible = name == view.local().name() || flapping.contains(name);
                 if is_credible && !already_blamed.contains(name) {
                     missed.push(located);
@@ -158,8 +161,8 @@ fn reported_flapping(reported: &[Located], report_count: usize) -> BTreeSet<Stri
     counts.into_keys().cloned().collect()
 }
 
-/// Returns the members that most peers have lost together, ignoring any report that this node's view
-/// contradicts.
+/// Returns the group of members that the most peers have lost together. Ignores a group with a member that this node's
+/// view shows as not dead.
 fn reported_partition(reported: &[Located], view: &View) -> Option<Vec<String>> {
     let is_lost = |name: &String| view.get(name).is_none_or(|member| member.state == MemberState::Dead);
     let mut counts = BTreeMap::<_, usize>::new();
@@ -195,7 +198,7 @@ fn flapping_members(node: &Cluster, view: &View) -> Vec<Finding> {
 fn own_probation_finding(node: &Cluster, view: &View) -> Option<Finding> {
     let description = describe_own_probation(node)?;
     let name = view.local().name();
-    // The peers refuse this node's requests for their reports, which is no fault of theirs.
+    // The peers refuse this node's requests for their reports. Involving them keeps them from being blamed for that.
     let peers: Vec<_> = view.alive().map(|member| member.name()).filter(|peer| *peer != name).collect();
     Some(finding(Kind::Probation, format!("{name} is {description}")).blaming(&[name]).involving(&peers))
 }

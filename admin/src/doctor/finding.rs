@@ -133,7 +133,7 @@ impl Finding {
     /// Returns a key that is equal for two findings if they describe the same cause.
     pub(super) fn cause(&self) -> CauseKey {
         let has_culprits = self.culprits.as_ref().is_some_and(|culprits| !culprits.is_empty());
-        // The same voters can be missing from several groups.
+        // The same voters can be missing from several Raft groups, which only the text tells apart.
         let is_identified_by_culprits = has_culprits && self.about != Kind::RaftVoters;
         let topic = if is_identified_by_culprits || self.about.has_shared_cause() {
             String::new()

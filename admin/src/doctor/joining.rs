@@ -17,6 +17,7 @@ const MAX_SIDE_SIZE: usize = 64;
 /// Returns why the node is not in its cluster, unless that is normal or has another finding.
 pub(super) fn failure(node: &Cluster, health: &JoinHealth) -> Option<Finding> {
     let view = node.view();
+    // A failure blames either this node alone, or the whole group of nodes that it has joined so far.
     let culprits = match health {
         JoinHealth::Healthy | JoinHealth::Starting | JoinHealth::PeersDead => return None,
         JoinHealth::Left if is_stopping(node) => return None,
@@ -42,6 +43,8 @@ pub(super) fn failure(node: &Cluster, health: &JoinHealth) -> Option<Finding> {
 }
 
 /// Returns a finding about a lone node if the peers that it refuses are more likely to be right than the node.
+/// `refused` has the names of those peers, and `why` is the reason for the refusal.
+///
 /// [`JoinHealth::Mismatch`] does not cover this case, because it ends at the join and considers only seeds.
 pub(super) fn outvoted(
     node: &Cluster,
@@ -57,9 +60,11 @@ pub(super) fn outvoted(
     let are_several_refused = refused.len() > 1;
     let are_all_known = refused.iter().all(|name| view.get(name).is_some());
     let odd_side = match health {
+        // The node has not joined, and its side consists of itself.
         JoinHealth::Starting | JoinHealth::SeedsDown(_) => OddSide::by_size(1, refused.len()),
+        // Several former peers are running, so it is probably this node whose settings differ.
         JoinHealth::PeersDead if are_several_refused && are_all_known => OddSide::Own,
-        // A node without other seeds is ready whatever its settings are.
+        // A node without other seeds is healthy whatever its settings are, so either side may be right.
         JoinHealth::Healthy if are_several_refused && is_only_seed(node) => OddSide::Unknown,
         _ => return None,
     };
@@ -122,7 +127,8 @@ pub(super) fn keep_one_cause(findings: &mut Vec<Located>) {
     let Some(mismatch) = largest_mismatch.cloned() else { return };
 
     findings.retain(|Located { node, finding }| {
-        if !mismatch.involves.contains(node) {
+        let is_from_group = mismatch.involves.contains(node);
+        if !is_from_group {
             return true;
         }
         match finding.about {

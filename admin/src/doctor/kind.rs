@@ -132,6 +132,7 @@ impl Kind {
             Self::Health => 9,
             Self::Clock => 10,
             Self::Log => 11,
+            // All other categories, including unknown ones, precede the three above.
             _ => 8,
         }
     }

@@ -31,8 +31,8 @@ const ISOLATION_THRESHOLD: Duration = Duration::from_secs(3);
 /// timeout leaves time for that retransmission.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Records a periodic tick, which shows that the process is not paused. Returns `true` if it is time to call
-/// [`check`] again.
+/// Records a periodic tick, which shows that the process is not paused, and whether the node is isolated. Returns `true`
+/// if it is time to call [`check`] again.
 pub(crate) fn tick(admin: &AdminState) -> bool {
     if isolated_for(admin).is_some() {
         admin.recent().record_isolation(now());
@@ -61,8 +61,9 @@ pub(crate) fn record_ping_reply(admin: &AdminState) {
 /// Records the node's counters and tests which peers it can reach. Each test connection is closed
 /// immediately, without sending data.
 pub(crate) async fn check(admin: Arc<AdminState>) {
-    // The call samples the counters, and records the start of the problems that begin between two queries.
-    findings(&admin);
+    // The findings are discarded. Computing them samples the counters, and records when each problem began, so that
+    // the next query reports accurate ages.
+    let _ = findings(&admin);
     join(test_connections(&admin), test_pings(&admin)).await;
 }
 
@@ -128,9 +129,11 @@ pub(crate) fn findings(admin: &AdminState) -> Vec<Finding> {
     }
     // After a stop of all replicas, a job is overdue until it has had the chance to run.
     if is_new(&admin.node) {
-        findings.retain(|finding| finding.job.as_ref().is_none_or(|job| job.has_failures));
+        let is_merely_overdue = |finding: &Finding| finding.job.as_ref().is_some_and(|job| !job.has_failures);
+        findings.retain(|finding| !is_merely_overdue(finding));
     }
 
+    // Every deploy causes some findings for a moment. They get their ages first, and are reported only if they last.
     admin.onsets().assign_ages(&mut findings, now());
     findings.retain(|finding| {
         let is_lasting = finding.seconds.is_some_and(|age| age >= START_PERIOD.as_secs());
@@ -148,6 +151,7 @@ fn membership_findings(admin: &AdminState, health: &JoinHealth) -> Vec<Finding> 
     }
     let mut findings = refusals::findings(node, health, &refused);
 
+    // One explanation of why the node is not in its cluster is enough, and the refusals may already have given it.
     let has_join_finding = findings.iter().any(|finding| finding.about == Kind::Join);
     if !has_join_finding {
         if let Some(silence) = isolated_for(admin) {
@@ -179,6 +183,7 @@ fn process_findings(admin: &AdminState) -> Vec<Finding> {
     }
 
     let Counters { udp_lost, file_failures, panics, .. } = recent.increase();
+    // The counter covers a whole minute. The pings show whether the loss continues.
     if udp_lost >= MIN_UDP_LOST && !recent.pings.losses().is_empty() {
         let text = format!(
             "{udp_lost} probes in the last minute were answered only over TCP: UDP is blocked or lossy"
@@ -204,6 +209,7 @@ fn feature_findings(admin: &AdminState) -> Vec<Finding> {
 
     let mut findings = network::findings(local_name, &metrics, &node.source_problems());
     findings.extend(jobs::findings(&metrics.schedules, node.now()));
+    // A single replica cannot have backups, so it gives a hint instead.
     if view.alive_count() > 1 {
         findings.extend(keyed::unprotected(&metrics.keyed));
     }

@@ -68,7 +68,8 @@ impl Paths {
         for (path, since) in &self.blocked_since {
             let is_alive = view.get(&path.peer).is_some_and(|member| member.state == MemberState::Alive);
             let age = now.saturating_duration_since(*since);
-            if is_alive && age > CHECK_INTERVAL {
+            let is_confirmed = age > CHECK_INTERVAL;
+            if is_alive && is_confirmed {
                 confirmed.push((path, age));
             }
         }

@@ -62,6 +62,7 @@ impl Reach {
 /// Finds packet loss and blocked network paths in the nodes' reports. If one member has problems with several
 /// peers, a single finding blames that member. The peers are then not reported separately.
 pub(super) fn findings(reports: &ReachByNode<'_>) -> Vec<Located> {
+    // A finding about loss is located at the lossy member. If most members are lossy, the network is at fault.
     let mut findings = loss_findings(reports);
     let lossy_members: BTreeSet<_> = findings.iter().map(|located| located.node.clone()).collect();
     let is_network_lossy = lossy_members.len() > 2 && lossy_members.len() * 2 > reports.len();
@@ -111,8 +112,10 @@ fn loss_between_two_nodes(first: &str, second: &str, reports: &ReachByNode<'_>) 
     Some(finding(Kind::Loss, text).blaming(&both).reported_by(&both).located_at(first))
 }
 
-/// Returns a finding if most of the member's peers report lost pings to the member.
+/// Returns a finding if the member answers the pings of no peer at all (a blocked path), or if most of its peers report
+/// lost pings to it (packet loss).
 fn loss_of_member(member: &str, reports: &ReachByNode<'_>) -> Option<Located> {
+    // A node that has fallen back to TCP cannot observe loss, so it does not count.
     let peers = reports.iter().filter(|(name, reach)| **name != member && !reach.has_fallen_back);
     let peer_count = peers.clone().count();
     let (reporters, losses): (Vec<&str>, Vec<Loss>) = peers

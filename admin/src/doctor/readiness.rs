@@ -72,6 +72,7 @@ pub(super) fn add_unready_members(
         return;
     }
 
+    // A member that is cut off is omitted. A member whose failed check has its own finding remains a hint.
     unready.retain(|member| !cut_off.contains(member.name));
     let with_failed_check = blamed(findings, &FAILED_CHECK_KINDS);
     for member in unready {
@@ -142,6 +143,7 @@ fn describe_no_ready_replica(unready: &[UnreadyMember<'_>]) -> Finding {
         .collect();
 
     let names: Vec<_> = unready.iter().map(|member| member.name).collect();
+    // The problem began when the last member became unready.
     let seconds = unready.iter().filter_map(|member| member.seconds).min();
     let text = format!("no replica is ready: {}", reasons.join("; "));
     Finding { seconds, ..finding(Kind::NoReadyReplica, text).blaming(&names) }

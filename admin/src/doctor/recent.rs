@@ -166,6 +166,7 @@ impl Recent {
         let baseline = if oldest.is_recent(newest.taken_at) { Counters::default() } else { oldest.counters };
 
         let current = newest.counters;
+        // The file is failing if no write has succeeded since the last failure.
         let is_file_failing = self.saves_at_last_failure == Some(current.file_saves);
         Counters {
             udp_lost: current.udp_lost - baseline.udp_lost,

@@ -1,4 +1,7 @@
 //! Findings about peers whose traffic this node refuses.
+//!
+//! A refused peer has a port if it sent datagrams, and none if it opened a TCP stream. Its name is often unknown, and is
+//! then inferred from its address.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -23,6 +26,7 @@ const MAX_REFUSED: usize = 10;
 pub(super) fn findings(node: &Cluster, health: &JoinHealth, refused: &[RefusedPeer]) -> Vec<Finding> {
     let described = describe_current_refusals(&node.view(), refused);
 
+    // A duplicate name is not a mismatch of settings, so only the other refusals can suggest that this node is wrong.
     let mut mismatched_names = Vec::new();
     let mut first_reason = None;
     for (peer, finding) in &described {

@@ -31,6 +31,7 @@ pub(super) async fn findings(admin: &AdminState, reports: &ReportsByName<'_>) ->
     if let Some(majority) = groups.values().max_by_key(|names| names.len())
         && majority.len() > local_group.len()
     {
+        // This node deviates. The majority shares one view, so any of its members can serve as the reference.
         let peer = majority[0];
         let describe = |peer_states: &MemberStates| differences(&local_states, peer_states, peer);
         return match compare_with_peer(admin, peer, describe).await {
@@ -39,6 +40,7 @@ pub(super) async fn findings(admin: &AdminState, reports: &ReportsByName<'_>) ->
         };
     }
 
+    // The peers in the remaining groups deviate, and this node's view is the reference.
     let mut findings = Vec::new();
     for peer in groups.values().flatten().take(MAX_COMPARED_VIEWS) {
         let describe = |peer_states: &MemberStates| differences(peer_states, &local_states, local_name);
@@ -84,6 +86,7 @@ async fn duplicate_name(admin: &AdminState, peer: &str) -> Option<Finding> {
 
     for (name, (instance, addr)) in reports::instances(&view) {
         let Some((other_instance, other_addr)) = peer_instances.get(&name) else { continue };
+        // Another instance at the same address is only a restart.
         if *other_instance != instance && *other_addr != addr {
             let text = format!(
                 "{name} is the name of two nodes: {local_name} knows it at {addr}, and {peer} at {other_addr}"

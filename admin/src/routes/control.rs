@@ -113,7 +113,8 @@ pub(super) async fn drain(admin: Data<AdminState>, request: Json<Drained>) -> Ro
 /// Begins or ends the drain, and then saves it in the rejoin file and with the application's tags. Returns `false` if
 /// the node has neither of these.
 async fn set_drain_and_save(admin: &AdminState, is_drained: bool) -> Result<bool, Refused> {
-    change_tags(&admin.node, Vec::new(), Some(is_drained)).await?;
+    let other_tag_changes = Vec::new();
+    change_tags(&admin.node, other_tag_changes, Some(is_drained)).await?;
 
     // Both are attempted, even if the first fails.
     let rejoin_file_outcome = save_drain(&admin.node).await;
@@ -192,7 +193,7 @@ async fn change_tags_and_save(admin: &AdminState, changes: TagChanges) -> Result
     let drain = changes.drain();
     change_tags(&admin.node, changes.into_new_values(), drain).await?;
 
-    // Both are attempted, even if the first fails.
+    // The rejoin file stores only the drain. The tags are saved even if that file cannot be written.
     let rejoin_file_outcome = if drain.is_some() { save_drain(&admin.node).await } else { Ok(false) };
     let tags_outcome = save_tags(admin).await;
 

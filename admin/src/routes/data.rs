@@ -155,6 +155,7 @@ pub(super) async fn import(
         Ok(Err(error)) => return Err(Refused::bad_request(error)),
         Err(_limit_exceeded) => return Err(Refused::too_large(MAX_FILE)),
     };
+    // This error is not returned yet, because a real import must log it like any other failure.
     let file =
         decode_text(&bytes).map_err(|reason| DataError::Invalid(format!("{reason}; nothing was imported")));
     let mode = if options.replace { Import::Replace } else { Import::Merge };

@@ -1,4 +1,7 @@
 //! Streams of membership events and log lines, as server-sent events.
+//!
+//! A member is on *probation* (flap damping) if it has failed so often that it stays dead until it has been stable for
+//! a while.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -103,9 +106,12 @@ impl EventSubscription {
     /// The library emits no event for probation, because the member simply stays dead. This function therefore
     /// creates the event itself.
     fn next_probation_event(&mut self) -> Option<Bytes> {
+        // No event may precede the initial snapshot.
         let known = self.known_on_probation.as_mut()?;
         let node = &self.admin.node;
         let view = node.view();
+
+        // A member whose probation has ended is forgotten, so that its next probation is reported too.
         known.retain(|name| view.is_on_probation(name));
         let name = view.on_probation().find(|name| !known.contains(*name))?;
         known.insert(name.clone());

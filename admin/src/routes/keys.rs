@@ -7,7 +7,9 @@
 //! - `step`: the last step that was attempted, or `null` if members prevented the start;
 //! - `nodes` and `acknowledged`: how many nodes must apply that step, and how many did;
 //! - `failed`: the reason for each node that failed or prevented the start;
-//! - `changed`: after a success, whether the key or label was new.
+//! - `changed`: after a success, whether the key or label was new;
+//! - `forgotten_at`: after a success, the nodes that do not persist the change;
+//! - `needs_force`: present if the option `force` would have let the rollout start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -195,19 +197,19 @@ pub(super) async fn rotate(
 
     let has_only_new_key = |report: &Report| report.keys == [id.as_str()];
     let would_revert = |report: &Report| !report.keeps_keys && !has_only_new_key(report);
-    let mut response = match check_lockout(&admin, &options, would_revert, KEY_REVERTS).await {
+    let summary = match check_lockout(&admin, &options, would_revert, KEY_REVERTS).await {
         Ok(()) => {
             let is_current_locally = keyring.list() == std::slice::from_ref(&key);
             let was_current = is_current_locally && all_reports_match(&admin, has_only_new_key).await;
             let timeout = Duration::from_secs(request.within_seconds);
-            let outcome = keyring.rotate_cluster(&admin.node, key, timeout).await;
-            rollout_json(outcome, was_current)
+            let result = keyring.rotate_cluster(&admin.node, key, timeout).await;
+            Summary::of_rollout(result, was_current)
         }
         Err(refusal) => refusal,
     };
 
-    log_rollout(&format!("keys rotate {id}"), &response);
-    add_unpersisted(&admin, &mut response, |report| report.keeps_keys).await;
+    summary.log(&format!("keys rotate {id}"));
+    let mut response = summary.to_response(&admin, |report| report.keeps_keys).await;
     response["key"] = id.into();
     respond(&admin, response)
 }
@@ -237,25 +239,25 @@ pub(super) async fn label(
 
     let has_new_label = |report: &Report| report.label == new_label;
     let would_revert = |report: &Report| !report.keeps_label && !has_new_label(report);
-    let mut response = match check_lockout(&admin, &options, would_revert, LABEL_REVERTS).await {
+    let summary = match check_lockout(&admin, &options, would_revert, LABEL_REVERTS).await {
         Ok(()) => {
             let (local_label, accepted_labels) = admin.node.labels();
             let is_current_locally = local_label == new_label && accepted_labels.is_empty();
             let was_current = is_current_locally && all_reports_match(&admin, has_new_label).await;
             let timeout = Duration::from_secs(request.within_seconds);
-            let outcome = admin.node.relabel_cluster(new_label, timeout).await;
-            rollout_json(outcome, was_current)
+            let result = admin.node.relabel_cluster(new_label, timeout).await;
+            Summary::of_rollout(result, was_current)
         }
         Err(refusal) => refusal,
     };
 
-    log_rollout(&command, &response);
-    add_unpersisted(&admin, &mut response, |report| report.keeps_label).await;
+    summary.log(&command);
+    let mut response = summary.to_response(&admin, |report| report.keeps_label).await;
     response["label"] = new_label.into();
     respond(&admin, response)
 }
 
-/// Fails if a rollout would lock members out. The rollout must then not start, and the error is its response.
+/// Fails if a rollout would lock members out, and so must not start.
 ///
 /// That applies to an absent member that is expected back. Unless the rollout is forced, it also applies to a member
 /// that `would_revert` to its old settings when it restarts. The response gives `revert_reason` for such a member.
@@ -264,85 +266,114 @@ async fn check_lockout(
     options: &RolloutOptions,
     would_revert: impl Fn(&Report) -> bool,
     revert_reason: &str,
-) -> Result<(), Value> {
+) -> Result<(), Summary> {
     let alive_count = admin.node.view().alive_count();
     let absent = absent::all(admin).await;
     if !absent.is_empty() {
-        return Err(refusal_json(alive_count + absent.len(), &absent));
+        return Err(Summary::not_started(Outcome::MembersAbsent, alive_count + absent.len(), absent));
     }
     if options.force {
         return Ok(());
     }
 
-    // An application that passes the values in its code may save a change itself, so it gets only a warning.
+    // An application that sets the key and the label in its code may save the change itself, so it does not prevent
+    // the rollout. The response still lists it under `forgotten_at`.
     let reverting = nodes_where(admin, |report| !report.is_configured_in_code && would_revert(report)).await;
     if reverting.is_empty() {
         return Ok(());
     }
     let reasons = reverting.into_iter().map(|name| (name, revert_reason.to_owned())).collect();
-    let mut refusal = refusal_json(alive_count, &reasons);
-    refusal["needs_force"] = true.into();
-    Err(refusal)
+    Err(Summary::not_started(Outcome::NeedsForce, alive_count, reasons))
 }
 
-/// Returns the response to a rollout that did not start. `reasons` names the members that prevented it.
-fn refusal_json(node_count: usize, reasons: &BTreeMap<String, String>) -> Value {
-    json!({ "done": false, "step": null, "nodes": node_count, "acknowledged": 0, "failed": reasons })
+/// How a request for a rollout has ended.
+#[derive(Clone, Copy)]
+enum Outcome {
+    /// The rollout was not attempted, because members are absent.
+    MembersAbsent,
+    /// The rollout was not attempted, because members would revert it when they restart.
+    NeedsForce,
+    Failed,
+    Done {
+        has_changed: bool,
+    },
 }
 
-/// Returns the response to a rollout. `was_current` is true if the cluster already had the key or label. The rollout
-/// runs even then, because a member that sends no report may be a step behind.
-fn rollout_json(outcome: Result<Rollout, Rollout>, was_current: bool) -> Value {
-    let is_done = outcome.is_ok();
-    let (Ok(rollout) | Err(rollout)) = outcome;
-    let failed: BTreeMap<_, _> = rollout.failed.iter().map(|(id, reason)| (id.name(), reason)).collect();
-    let has_changed = if is_done { Some(!was_current) } else { None };
-
-    // If only peers know of a dead member, the rollout itself refuses to start. The response then has no step, like
-    // that of `check_lockout`.
-    let is_prevented_by_member = rollout.step == NOT_STARTED && rollout.members != 1;
-    let step = if is_prevented_by_member { None } else { Some(rollout.step) };
-    json!({
-        "done": is_done,
-        "step": step,
-        "nodes": rollout.members,
-        "acknowledged": rollout.acknowledged,
-        "failed": failed,
-        "changed": has_changed,
-    })
+/// What the log and the response report about a rollout. The module's documentation describes the fields.
+struct Summary {
+    outcome: Outcome,
+    step: Option<&'static str>,
+    nodes: usize,
+    acknowledged: usize,
+    failed: BTreeMap<String, String>,
 }
 
-/// Logs a rollout with the outcome that its response describes.
-fn log_rollout(command: &str, response: &Value) {
-    let outcome = if is_done(response) { Ok(()) } else { Err(rollout_error(response)) };
-    let is_unchanged = response["changed"].as_bool() == Some(false);
-    let remark = if is_unchanged { " (nothing changed)" } else { "" };
-    let _ = log_command(format_args!("{command}{remark}"), outcome);
-}
-
-fn is_done(response: &Value) -> bool {
-    response["done"].as_bool() == Some(true)
-}
-
-/// Summarizes the response to a failed rollout.
-fn rollout_error(response: &Value) -> Refused {
-    let failed_names: Vec<_> = match response["failed"].as_object() {
-        Some(reasons) => reasons.keys().map(String::as_str).collect(),
-        None => Vec::new(),
-    };
-    let failed = failed_names.join(", ");
-    let nodes = &response["nodes"];
-    let acknowledged = &response["acknowledged"];
-    Refused::conflict(format!("{acknowledged} of {nodes} nodes acknowledged; missing: {failed}"))
-}
-
-/// Adds a list of nodes to the response after a successful rollout. The listed nodes do not persist the change, so
-/// they will lose it when they restart.
-async fn add_unpersisted(admin: &AdminState, response: &mut Value, persists: impl Fn(&Report) -> bool) {
-    if is_done(response) {
-        let names = nodes_where(admin, |report| !persists(report)).await;
-        response["forgotten_at"] = names.into();
+impl Summary {
+    /// `reasons` names the members that prevented the start.
+    fn not_started(outcome: Outcome, nodes: usize, reasons: BTreeMap<String, String>) -> Self {
+        Self { outcome, step: None, nodes, acknowledged: 0, failed: reasons }
     }
+
+    /// `was_current` is true if the cluster already had the key or label. The rollout runs even then, because a member
+    /// that sends no report may be a step behind.
+    fn of_rollout(result: Result<Rollout, Rollout>, was_current: bool) -> Self {
+        let (outcome, rollout) = match result {
+            Ok(rollout) => (Outcome::Done { has_changed: !was_current }, rollout),
+            Err(rollout) => (Outcome::Failed, rollout),
+        };
+        let step = if is_prevented_by_dead_member(&rollout) { None } else { Some(rollout.step) };
+        let failed = rollout.failed.into_iter().map(|(id, reason)| (id.name().to_owned(), reason)).collect();
+        Self { outcome, step, nodes: rollout.members, acknowledged: rollout.acknowledged, failed }
+    }
+
+    fn log(&self, command: &str) {
+        let result = match self.outcome {
+            Outcome::Done { .. } => Ok(()),
+            Outcome::MembersAbsent | Outcome::NeedsForce | Outcome::Failed => Err(self.to_error()),
+        };
+        let is_unchanged = matches!(self.outcome, Outcome::Done { has_changed: false });
+        let remark = if is_unchanged { " (nothing changed)" } else { "" };
+        let _ = log_command(format_args!("{command}{remark}"), result);
+    }
+
+    fn to_error(&self) -> Refused {
+        let Self { nodes, acknowledged, .. } = self;
+        let failed_names: Vec<_> = self.failed.keys().map(String::as_str).collect();
+        let failed = failed_names.join(", ");
+        Refused::conflict(format!("{acknowledged} of {nodes} nodes acknowledged; missing: {failed}"))
+    }
+
+    /// Builds the response. After a success, this asks the members for their reports, to list those that will lose the
+    /// change when they restart. `persists` tells from a report whether its member keeps the change.
+    async fn to_response(&self, admin: &AdminState, persists: impl Fn(&Report) -> bool) -> Value {
+        let mut response = json!({
+            "done": matches!(self.outcome, Outcome::Done { .. }),
+            "step": self.step,
+            "nodes": self.nodes,
+            "acknowledged": self.acknowledged,
+            "failed": self.failed,
+        });
+
+        match self.outcome {
+            Outcome::MembersAbsent => {}
+            Outcome::NeedsForce => response["needs_force"] = true.into(),
+            Outcome::Failed => response["changed"] = Value::Null,
+            Outcome::Done { has_changed } => {
+                response["changed"] = has_changed.into();
+                let forgetting_nodes = nodes_where(admin, |report| !persists(report)).await;
+                response["forgotten_at"] = forgetting_nodes.into();
+            }
+        }
+        response
+    }
+}
+
+/// Returns whether the rollout refused to start because of a dead member that only peers know of.
+///
+/// The only other reason not to start is an error on this node. Such a rollout counts no member but this node.
+fn is_prevented_by_dead_member(rollout: &Rollout) -> bool {
+    let counts_only_this_node = rollout.members == 1;
+    rollout.step == NOT_STARTED && !counts_only_this_node
 }
 
 /// Collects the members' reports, and returns the names of the members whose report meets `condition`.

@@ -38,7 +38,8 @@ pub(super) async fn leave(admin: Data<AdminState>, request: HttpRequest) -> Rout
     };
     let report = wait_for_leave(shutdown.report()).await;
 
-    // The application does not exit while the connection holds `shutdown`, so the response closes the connection.
+    // The application cannot exit while `shutdown` exists. The connection keeps it until the response has been written,
+    // and must then close to release it.
     exit_guard.set(Some(shutdown));
     let mut response = match report {
         Ok(report) => respond(&admin, report_json(&report))?,

@@ -208,11 +208,13 @@ fn member_json(
     object["loss"] = json!(stats.map(|stats| (stats.loss * 100.0).round() / 100.0));
 
     let history = admin.node.why(name);
-    // The versions of a member that died before this node restarted are not stored.
+    // A dead member without a history died before this node restarted, and its versions were not stored.
     let has_versions = member.state != MemberState::Dead || history.is_some();
     object["version"] = if has_versions { json!(version::release_of(view, member)) } else { Value::Null };
     object["wire_version"] =
         if has_versions { json!(version::max_wire_version(view, member)) } else { Value::Null };
+
+    // The TLS mode of a peer is known only from its report, which `add_reported_fields` adds.
     let is_local = member.id == view.local().id;
     object["tls"] = if is_local { json!(admin.node.tls_mode()) } else { Value::Null };
 
