@@ -110,6 +110,8 @@ pub(super) async fn install(admin: Data<AdminState>, request: Json<NewKey>) -> R
     respond(&admin, json!({ "installed": id }))
 }
 
+const KEY_ID_DIGITS: usize = 8;
+
 /// A request that names a key in this node's keyring.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -120,17 +122,25 @@ pub(super) struct KnownKey {
 
 impl KnownKey {
     /// Returns the key's ID. Unlike the key itself, the ID may appear in errors and in the log.
-    fn key_id(&self) -> String {
-        match self.id.parse::<Key>() {
-            Ok(key) => key.id().to_string(),
-            Err(_) => self.id.trim().to_lowercase(),
+    fn key_id(&self) -> Result<String, Refused> {
+        if let Ok(key) = self.id.parse::<Key>() {
+            return Ok(key.id().to_string());
         }
+
+        // A longer text may be a mistyped key, which is almost as secret as the key.
+        let id = self.id.trim();
+        if id.len() > KEY_ID_DIGITS {
+            return Err(Refused::not_found(format!(
+                "this node has no such key: expected a valid key, or the {KEY_ID_DIGITS} digits of a key's ID"
+            )));
+        }
+        Ok(id.to_lowercase())
     }
 }
 
 /// Makes this node encrypt with an installed key.
 pub(super) async fn use_key(admin: Data<AdminState>, request: Json<KnownKey>) -> RouteResult {
-    let id = request.key_id();
+    let id = request.key_id()?;
     let outcome = apply_to_key(&admin, &id, Keyring::use_key);
     log_command(format_args!("keys use {id}"), outcome)?;
     respond(&admin, json!({ "in_use": id }))
@@ -138,7 +148,7 @@ pub(super) async fn use_key(admin: Data<AdminState>, request: Json<KnownKey>) ->
 
 /// Removes a key from this node's keyring.
 pub(super) async fn remove(admin: Data<AdminState>, request: Json<KnownKey>) -> RouteResult {
-    let id = request.key_id();
+    let id = request.key_id()?;
     let outcome = apply_to_key(&admin, &id, Keyring::remove);
     log_command(format_args!("keys remove {id}"), outcome)?;
     respond(&admin, json!({ "removed": id }))

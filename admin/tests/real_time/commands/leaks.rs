@@ -27,3 +27,20 @@ fn excluded_host_gets_no_answer_over_the_connection_that_it_had() {
     dir.until("n2", |answer| count(answer, "left") == 1 && count(answer, "alive") == 2);
     assert_eq!(query().0, 1);
 }
+
+#[test]
+fn mistyped_key_appears_neither_in_the_error_nor_in_the_log() {
+    let dir = TestDir::new("mistyped-key");
+    let _agents = pair(&dir);
+    let key_without_last_digit = &"5ec2e7".repeat(11)[..63];
+
+    for command in ["use", "remove"] {
+        let (code, printed) = run(&dir, "n1", &["keys", command, key_without_last_digit]);
+        assert!(code == 1 && !printed.contains("5ec2e7"), "{printed}");
+    }
+    let (_, printed) = run(&dir, "n1", &["keys", "use", "0123ABCD"]);
+    assert!(printed.contains("this node has no key \"0123abcd\""), "{printed}");
+
+    let log = dir.log("n1");
+    assert!(!log.contains("5ec2e7"), "{log}");
+}
