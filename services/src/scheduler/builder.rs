@@ -322,6 +322,7 @@ impl ScheduleBuilder<Services> {
 
         let runtime = CallerRuntime::current();
         let job_in_runtime = async move |run| {
+            // The `async` block defers the call of `job` until the caller's runtime has been entered.
             let boxed_run = async { Box::pin(job(run)).await };
             runtime.run(boxed_run).await
         };
@@ -354,6 +355,7 @@ impl ScheduleBuilder<Services> {
 
         let runtime = CallerRuntime::current();
         let job_in_runtime = async move |run, token| {
+            // The `async` block defers the call of `job` until the caller's runtime has been entered.
             let boxed_run = async { Box::pin(job(run, token)).await };
             runtime.run(boxed_run).await
         };

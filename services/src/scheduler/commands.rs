@@ -125,6 +125,8 @@ impl Services {
             let node = self.inner.node.upgrade().filter(Cluster::is_running).ok_or(Stopped)?;
             let replicas = self.replicas_of(job);
             let old_replica = replicas.find_old_replica(&node);
+            // An old replica would ignore the pause once it takes over the job. Other commands fail only if no
+            // other replica owns the job.
             if matches!(command, Command::Pause(_))
                 && let Some(name) = old_replica
             {
@@ -135,6 +137,7 @@ impl Services {
             let result = ask_owner(&node, possible_owners, job, command).await;
             let error = match (result, old_replica) {
                 (Ok(status), _) => return Ok(status),
+                // The old replica may be the owner, but cannot reply.
                 (Err(JobCommandError::NoOwner), Some(name)) => JobCommandError::OldReplica(name),
                 (Err(error), _) => error,
             };
@@ -216,6 +219,7 @@ async fn ask_owner(
     };
     let mut replies: FuturesUnordered<_> = replicas.into_iter().map(ask).collect();
 
+    // The owner's reply ends the loop. The other replies only decide the error if no owner replies.
     let mut is_scheduled = false;
     let mut unresponsive_replica = None;
     while let Some((id, reply)) = replies.next().await {

@@ -133,6 +133,7 @@ impl JobControl {
         lock(&self.queue).clone().filter(|queue| !queue.is_closed())
     }
 
+    /// Passes a command to the job's thread, and waits for its reply.
     async fn execute(&self, command: Command) -> Reply {
         let Some(queue) = self.queue_if_owner() else { return Reply::NotOwner };
         let (reply, mut response) = oneshot::channel();
@@ -180,7 +181,7 @@ impl JobControls {
         inner.extensions.get()
     }
 
-    /// Lists a job for as long as `control` lives.
+    /// Lists a job for as long as `control` lives. With its first job, the node starts to serve commands.
     pub(super) fn add(inner: &Arc<Inner>, node: &Cluster, name: Arc<str>, control: &Arc<JobControl>) {
         let controls = Self::of(inner);
         lock(&controls.jobs).insert(name, Arc::downgrade(control));

@@ -43,7 +43,7 @@ pub(super) struct Job {
     /// The occurrence that was being run or retried when the record was last read.
     pub(super) open_occurrence: Cell<Option<Millis>>,
     /// Whether this replica currently owns the job, through a claim or a lease.
-    pub(super) is_holder: Cell<bool>,
+    pub(super) is_owner: Cell<bool>,
 }
 
 impl Job {
@@ -59,7 +59,7 @@ impl Job {
             has_seen_record: Cell::new(false),
             pause: Cell::new(None),
             open_occurrence: Cell::new(None),
-            is_holder: Cell::new(false),
+            is_owner: Cell::new(false),
             settings,
         };
         job.monitor.announce(&job.settings.schedule, wall_clock(node));
@@ -105,8 +105,8 @@ impl Job {
         self.monitor.update_status(record, &schedule, now);
     }
 
-    /// Returns the job's current progress record. Any unsaved result of the last run is saved first. If the
-    /// store fails, logs the error and returns `None`.
+    /// Saves any unsaved result of the last run, and loads the job's record. Updates this replica's state, status
+    /// and metrics from that record. If the store fails, logs the error and returns `None`.
     pub(super) async fn sync(&self) -> Option<Loaded> {
         let mut loaded = match self.save_result_and_load().await {
             Ok(loaded) => loaded,
@@ -118,8 +118,7 @@ impl Job {
         self.monitor.store_succeeded();
 
         if let Some(record) = &mut loaded.record {
-            record.pause = record.pause.max(self.pause.get());
-            self.pause.set(record.pause);
+            self.restore_pause(record);
             self.has_seen_record.set(true);
             self.open_occurrence.set(record.open_occurrence());
 
@@ -130,6 +129,14 @@ impl Job {
         Some(loaded)
     }
 
+    /// Keeps the later of the record's pause and the remembered pause in both places. An older version drops the
+    /// pause when it writes the record.
+    fn restore_pause(&self, record: &mut Record) {
+        let latest_pause = record.pause.max(self.pause.get());
+        record.pause = latest_pause;
+        self.pause.set(latest_pause);
+    }
+
     /// Merges the unsaved result into the stored record until that succeeds, and then loads the record again.
     async fn save_result_and_load(&self) -> Result<Loaded, String> {
         loop {
@@ -137,6 +144,7 @@ impl Job {
             let Some(result) = self.unsaved.borrow().clone() else { return Ok(stored) };
 
             let merged = match stored.record.clone() {
+                // The result derives from an earlier read, so it lacks any gap that has been found since.
                 Some(record) => Record { gap: record.gap, ..record.merge(result.clone()) },
                 None => result.clone(),
             };
@@ -158,7 +166,7 @@ impl Job {
         };
 
         while self.running_node().is_ok() {
-            if !self.is_holder.get() {
+            if !self.is_owner.get() {
                 self.sync().await;
             }
             self.store.changed(interval).await;

@@ -102,6 +102,7 @@ impl Monitor {
     pub(super) fn update_status(&self, record: &Record, schedule: &Schedule, now: Millis) {
         let pause_end = record.pause_end(now);
         let is_paused = now < pause_end;
+        // A pause without a limit ends at `Millis::MAX`.
         let has_pause_limit = pause_end < Millis::MAX;
         let paused_until = (is_paused && has_pause_limit).then(|| system_time(pause_end));
         let overdue_at = self.overdue_at(record, schedule, now).map(system_time);
@@ -118,7 +119,7 @@ impl Monitor {
         };
         self.control.publish(status, overdue_at);
 
-        let open_pause = record.pause.map_or(0, |pause| pause.open_for(now));
+        let open_pause = record.pause.map_or(0, |pause| pause.age_if_open(now));
         let mut metrics = self.metrics();
         metrics.is_paused = is_paused;
         metrics.paused_until = paused_until;
@@ -136,6 +137,7 @@ impl Monitor {
         // A success, a successful manual run and a pause each excuse all earlier occurrences.
         let last_success = record.last_success.map_or(0, |success| success.occurrence);
         let manual_success = match record.runs.manual_success() {
+            // A time from a clock that was far ahead would excuse occurrences that are still to come.
             Some(time) if time.saturating_sub(now) <= MAX_CLOCK_SKEW => time,
             _ => 0,
         };

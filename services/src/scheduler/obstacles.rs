@@ -60,7 +60,8 @@ impl Obstacles {
             Some(LeaseErrors { read_count: Box::new(error_count), last_count: 0, last_increase: None });
     }
 
-    /// Publishes the current obstacle. `blocked` names the jobs whose threads are blocked on this node.
+    /// Refreshes the observations, and publishes the current obstacle. `blocked` names the jobs whose threads are
+    /// blocked on this node.
     pub(super) fn update(&mut self, inner: &Inner, blocked: &[Box<str>]) {
         if self.may_have_owner(inner) || is_starting_or_stopping(inner) {
             self.last_owned = now();
@@ -69,7 +70,13 @@ impl Obstacles {
             lease_errors.update();
         }
 
-        let obstacle = if self.lease_errors.as_ref().is_some_and(LeaseErrors::are_recent) {
+        let obstacle = self.find_obstacle(blocked);
+        lock(&self.metrics).obstacle = obstacle;
+    }
+
+    /// The lack of an owner comes last, because it can result from the other obstacles.
+    fn find_obstacle(&self, blocked: &[Box<str>]) -> Option<&'static str> {
+        if self.lease_errors.as_ref().is_some_and(LeaseErrors::are_recent) {
             Some("calls of its lease store fail")
         } else if self.is_record_failing {
             Some("its record cannot be read or written")
@@ -79,8 +86,7 @@ impl Obstacles {
             Some("no replica owns it")
         } else {
             None
-        };
-        lock(&self.metrics).obstacle = obstacle;
+        }
     }
 
     fn may_have_owner(&self, inner: &Inner) -> bool {

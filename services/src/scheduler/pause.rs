@@ -34,15 +34,16 @@ impl Pause {
         Self { revision: now.max(min_revision), end }
     }
 
-    /// Returns the age of a pause without a limit, or zero for any other pause.
-    pub(super) fn open_for(self, now: Millis) -> Millis {
+    /// Returns the age of a pause without a limit, or zero for any other pause. The revision serves as the time at
+    /// which the pause began.
+    pub(super) fn age_if_open(self, now: Millis) -> Millis {
         if self.end == End::Open { now.saturating_sub(self.revision) } else { 0 }
     }
 
     /// Returns the time up to which occurrences are skipped.
     pub(super) fn end(self, now: Millis) -> Millis {
         match self.end {
-            // The job was resumed by a replica whose clock was far ahead.
+            // The job was resumed by a replica whose clock was far ahead. It must not stay paused until that time.
             End::Resumed(time) if time.saturating_sub(now) > HOUR => 0,
             End::Resumed(time) | End::Planned(time) => time,
             End::Open => Millis::MAX,

@@ -152,9 +152,11 @@ pub(super) enum Step {
 pub(super) struct ScheduleInForce<'s> {
     pub(super) schedule: &'s Schedule,
     /// Whether this replica is configured with a different schedule.
-    pub(super) is_replaced: bool,
+    pub(super) is_outdated: bool,
 }
 
+/// Returns the next step. Repairs of the record come first, then an unfinished occurrence, then a change of the
+/// schedule, and finally the next occurrence.
 pub(super) fn next_step(
     record: &Record,
     in_force: ScheduleInForce<'_>,
@@ -179,10 +181,12 @@ pub(super) fn next_step(
         }
     }
 
-    // Compare with the fixed takeover time, not the current time. Otherwise a job that is always due would keep
-    // its old schedule.
-    if in_force.is_replaced && next > times.took_over {
-        let handoff_began = times.scheduled.max(times.took_over.saturating_sub(MAX_HANDOFF));
+    // The old schedule ends once the occurrences that were due at the takeover are handled. With the current time
+    // in place of the takeover, a job that is always due would keep its old schedule.
+    if in_force.is_outdated && next > times.took_over {
+        // The new schedule also covers the handoff, but nothing that the old schedule has handled.
+        let earliest_handoff = times.took_over.saturating_sub(MAX_HANDOFF);
+        let handoff_began = times.scheduled.max(earliest_handoff);
         return Step::ChangeSchedule(handoff_began.max(record.handled_until()));
     }
     if next > times.now {
@@ -200,7 +204,7 @@ pub(super) fn next_step(
 
 /// Returns the time at which to plan again if no run may start now because of recent crashes. `has_spare` is
 /// true if another replica is ready to run the job.
-pub(super) fn postponed(crashes: Crashes, has_spare: bool, now: Millis) -> Option<Millis> {
+pub(super) fn postponed_until(crashes: Crashes, has_spare: bool, now: Millis) -> Option<Millis> {
     // The clock that recorded the crash may be ahead, which must not postpone the job for long.
     if crashes.noticed > now.saturating_add(MAX_BACKOFF) {
         return None;
@@ -263,6 +267,7 @@ fn retry_or_skip(record: &Record, latest: Occurrence, next: Millis, policy: Poli
     if now < retry_at {
         return Step::WaitUntil(retry_at);
     }
+    // Unlike `had_downtime`, this counts the backoff as part of the delay.
     let spans_downtime = latest.spans_downtime || times.is_downtime(latest.ended);
     Step::Run(Attempt { occurrence, deadline: has_failed.then_some(next), spans_downtime })
 }
@@ -310,7 +315,7 @@ fn missed_occurrences(
         _ => None,
     };
     let last_surplus = schedule.nth_latest(handled_until, times.now, policy.catch_up + 1);
-    let last = last_surplus.max(last_too_old)?;
+    let last = [last_surplus, last_too_old].into_iter().flatten().max()?;
 
     Some(Skip { reason, count: schedule.count(handled_until, last), first: next, last })
 }
@@ -318,6 +323,8 @@ fn missed_occurrences(
 /// Returns why the due occurrence `next` counts as missed, or `None` if it is merely delayed.
 fn reason_for_miss(record: &Record, schedule: &Schedule, next: Millis, times: Times) -> Option<SkipReason> {
     let now = times.now;
+
+    // The last run has taken longer than the schedule's period.
     if let Some(latest) = record.latest {
         let has_exceeded_period = latest.duration >= next - latest.time;
         let has_ended_recently = now.saturating_sub(latest.ended) <= MAX_HANDOFF;
@@ -337,6 +344,7 @@ fn reason_for_miss(record: &Record, schedule: &Schedule, next: Millis, times: Ti
         return Some(SkipReason::Downtime);
     }
 
+    // Even without a long run or downtime, the backlog must not grow without limit.
     let is_far_behind = now - next > MAX_HANDOFF && schedule.count(next, now) >= MAX_BACKLOG;
     is_far_behind.then_some(SkipReason::Overrun)
 }
@@ -354,7 +362,7 @@ mod tests {
     /// Plans a job that is due every ten seconds, on a replica that has just taken it over.
     fn step(record: &Record, scheduled: Millis, now: Millis) -> Step {
         let schedule = &Schedule::every(Duration::from_secs(10));
-        let in_force = ScheduleInForce { schedule, is_replaced: false };
+        let in_force = ScheduleInForce { schedule, is_outdated: false };
         let policy = Policy { retries: 3, crash_retries: 1, catch_up: 1, catch_up_within: Millis::MAX };
         next_step(record, in_force, policy, Times { now, scheduled, took_over: now })
     }
@@ -400,9 +408,10 @@ mod tests {
     #[test]
     fn pause_after_crashes_doubles_from_the_second_occurrence_up_to_an_hour() {
         let crashes = |occurrences| Crashes { occurrence: 0, runs: 1, occurrences, noticed: 0 };
-        let minutes = [1, 2, 3, 7, u32::MAX].map(|n| postponed(crashes(n), true, 0).map(|end| end / MINUTE));
+        let minutes =
+            [1, 2, 3, 7, u32::MAX].map(|n| postponed_until(crashes(n), true, 0).map(|end| end / MINUTE));
         assert_eq!(minutes, [None, Some(2), Some(4), Some(60), Some(60)]);
-        assert_eq!([0, MINUTE].map(|now| postponed(crashes(1), false, now)), [Some(SECOND), None]);
+        assert_eq!([0, MINUTE].map(|now| postponed_until(crashes(1), false, now)), [Some(SECOND), None]);
     }
 
     /// Checks that planning copes with arbitrary records, because operators can edit a job's row in the

@@ -221,6 +221,8 @@ impl Record {
     /// A replica that cannot reach any existing copy of the record creates a new record. That new record may
     /// win the merge against an older record. Any period that neither record covers is then stored as a gap.
     pub(super) fn merge_all(records: Vec<Self>) -> Option<Self> {
+        // A merge keeps only the earliest creation time, so the gap must be determined first. Of equal records, the
+        // oldest counts as the winner, which leaves no gap between them.
         let winner = records.iter().max_by_key(|record| (record.rank(), Reverse(record.created)))?;
         let winner_created = winner.created;
         let older_records = records.iter().filter(|record| record.created < winner_created);
@@ -239,6 +241,7 @@ impl Record {
     /// the record with the more advanced execution state wins. The times at which the records were written
     /// are ignored. The pause and the history are merged separately, so that the losing record keeps them.
     pub(super) fn merge(mut self, mut other: Self) -> Self {
+        // For each optional field, `max` prefers any value to `None`, and a later value to an earlier value.
         let created = self.created.min(other.created);
         let last_success = self.last_success.max(other.last_success);
         let token = self.token.max(other.token);
@@ -247,6 +250,12 @@ impl Record {
 
         let winner = if other.rank() > self.rank() { other } else { self };
         Self { created, last_success, token, pause, runs, ..winner }
+    }
+
+    /// Returns whether a later owner than the holder of `token` has written the record. Without a lease store,
+    /// there are no tokens, and the result is always `false`.
+    pub(super) fn has_later_token_than(&self, token: Option<FencingToken>) -> bool {
+        self.token > token
     }
 
     /// Returns the time up to which all occurrences have been started or skipped.
@@ -301,7 +310,8 @@ impl Record {
         }
     }
 
-    /// Marks the occurrences up to `time` as skipped, so that they are not run or retried.
+    /// Marks the occurrences up to `time` as skipped, so that they are not run or retried. A long skip is also
+    /// recorded as a [`Jump`], because a wrong clock may have caused it.
     pub(super) fn skip_until(&mut self, time: Millis) {
         let is_jump = time.saturating_sub(self.handled_until()) > MAX_CLOCK_SKEW;
         if is_jump {
@@ -352,6 +362,7 @@ impl Record {
     /// The local clock may be the real cause, and rewinding would then repeat occurrences. Returns `None` if
     /// that cause is more likely than a wrong record.
     pub(super) fn reset(&self, now: Millis) -> Option<Self> {
+        // A forward jump over the current time came from a clock that was ahead.
         if let Some(jump) = self.jump
             && (jump.from..jump.to).contains(&now)
         {

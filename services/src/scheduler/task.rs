@@ -214,6 +214,7 @@ impl Task {
             };
             let cause = match AssertUnwindSafe(run).catch_unwind().await {
                 Ok(Ok(()) | Err(Fault::NodeStopped)) => break,
+                // A restart is pointless once the node has stopped, whatever the error was.
                 _ if self.job.running_node().is_err() => break,
                 Ok(Err(Fault::Other(cause))) => cause,
                 Err(panic) => panic_error(panic),
@@ -226,8 +227,8 @@ impl Task {
 
         // If a new job with the same name has been scheduled, it shares the metrics and the map, so leave
         // them intact.
-        let is_replaced = self.is_replaced();
-        if self.is_unscheduled() && !is_replaced {
+        let is_name_reused = self.is_name_reused();
+        if self.is_unscheduled() && !is_name_reused {
             self.job.monitor.clear();
             self.job.store.close().await;
         }
@@ -242,7 +243,7 @@ impl Task {
     }
 
     /// Returns whether the job's handle was dropped, and a new job with the same name has been scheduled since.
-    fn is_replaced(&self) -> bool {
+    fn is_name_reused(&self) -> bool {
         // Only dropping the handle sets a deadline.
         let is_handle_dropped = self.unscheduled.borrow().is_some_and(|stop| stop.deadline.is_some());
         let singletons = NodeSingletons::of(self.mode.inner());
@@ -264,9 +265,9 @@ impl Task {
             // Subscribe before the check, so that no leave is missed.
             let leave = singletons.leave.subscribe();
             // A graceful leave waits until this guard is dropped.
-            let running = singletons.running.subscribe();
+            let leave_guard = singletons.running.subscribe();
             if singletons.is_leaving(&self.job.running_node()?) {
-                drop(running);
+                drop(leave_guard);
                 sleep(CHECK_INTERVAL).await;
                 continue;
             }
@@ -275,14 +276,15 @@ impl Task {
             let stop = watch::Sender::new(None);
             let end = tokio::select! {
                 biased;
-                () = self.forward_stops(leave, &stop) => {
+                () = self.forward_stops_until_deadline(leave, &stop) => {
                     self.warn_if_result_is_unsaved();
                     TurnEnd::Stopped
                 }
                 end = self.stand_by(stop.subscribe(), had_clock_skew, work) => end?,
             };
-            drop(running);
+            drop(leave_guard);
 
+            // If this replica has given up the job, the other replicas get time to take it over.
             had_clock_skew = end == TurnEnd::ClockDisagrees;
             match end {
                 TurnEnd::ClockDisagrees => {
@@ -332,7 +334,8 @@ impl Task {
         }
 
         let end = loop {
-            // This is evaluated when the turn begins, which may be much later.
+            // A replica that wins the job back quickly is the only candidate, and must keep the job despite its clock.
+            // The closure is called when the turn begins, which may be much later.
             let is_last_resort = || had_clock_skew && now() < began + UNCONTESTED_TIME;
             if let Some(end) = self.take_turn(&mut candidate, &stop, is_last_resort, work).await? {
                 break end;
@@ -363,7 +366,7 @@ impl Task {
         let stopped_as_standby = async {
             let _ = stop.clone().wait_for(Option::is_some).await;
             // If this replica owns the job, the running `Turn` handles the stop request itself.
-            if self.job.is_holder.get() {
+            if self.job.is_owner.get() {
                 pending::<()>().await;
             }
         };
@@ -385,12 +388,13 @@ impl Task {
 
     /// Forwards stop requests to the `stop` channel. A request comes either from the node's graceful leave or
     /// from the job's handle. Returns when the deadline for stopping has passed.
-    async fn forward_stops(
+    async fn forward_stops_until_deadline(
         &self,
         mut leave: watch::Receiver<Option<Leave>>,
         stop: &watch::Sender<Option<Stop>>,
     ) {
         let mut unscheduled = self.unscheduled.clone();
+        // `None` until a request sets a time limit.
         let mut deadlines: Option<StopDeadlines> = None;
         // While this guard lives, a slow leave logs that it is waiting for this job.
         let mut wait_guard = None;
@@ -444,6 +448,7 @@ impl Task {
     }
 }
 
+/// The time limits of a stop request. They are ordered by `run` first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct StopDeadlines {
     /// The deadline at which the job is cancelled if it is still running.

@@ -16,7 +16,7 @@ use super::candidate::Mode;
 use super::control::QueuedCommand;
 use super::job_state::{Job, MAX_READ_INTERVAL};
 use super::monitor::{Failure, log};
-use super::plan::{Attempt, ScheduleInForce, Skip, Step, Times, next_step, postponed};
+use super::plan::{Attempt, ScheduleInForce, Skip, Step, Times, next_step, postponed_until};
 use super::record::{Record, RunOutcome};
 use super::run::{Run, StopSignal};
 use super::store::{Loaded, Store, Version};
@@ -72,6 +72,7 @@ pub(super) struct Turn<'j> {
 }
 
 impl<'j> Turn<'j> {
+    /// Marks this replica as the job's owner, and accepts commands. Both end when the turn is dropped.
     pub(super) fn begin(
         job: &'j Job,
         mode: &'j Mode,
@@ -79,11 +80,12 @@ impl<'j> Turn<'j> {
         stop: StopSignal,
         is_last_resort: bool,
     ) -> Self {
-        job.is_holder.set(true);
+        job.is_owner.set(true);
         let commands = RefCell::new(job.monitor.control.accept_commands());
         Self { job, mode, token, stop, began: now(), is_last_resort, failures: Cell::new(0), commands }
     }
 
+    /// Takes one step after another, until a stop is requested or another replica should take over the job.
     pub(super) async fn run(mut self, work: &mut impl Work) -> Result<TurnEnd, Stopped> {
         let job = self.job;
         let fetched = self.unless_stopped(job.store.fetch_from_peers()).await;
@@ -93,14 +95,8 @@ impl<'j> Turn<'j> {
         log!(job.monitor, info, schedule = job.schedule_text, "this node now runs a scheduled job");
 
         while let Some(Loaded { version, record }) = self.load_unless_stopped().await? {
-            if self.mode.is_outranked(&job.settings.name) {
-                return Ok(TurnEnd::Outranked);
-            }
-            if let Some(cause) = self.local_fault()
-                && self.mode.has_eligible_competitor(&job.settings.name)
-            {
-                log!(job.monitor, warn, "passing a scheduled job to another replica, because {cause}");
-                return Ok(TurnEnd::Failing);
+            if let Some(end) = self.give_way_to_better_replica() {
+                return Ok(end);
             }
 
             let times = self.times()?;
@@ -115,8 +111,10 @@ impl<'j> Turn<'j> {
                 self.is_last_resort = false;
             }
 
-            if record.token > self.token {
-                self.wait_as_former_holder(&record).await;
+            // If the record is ahead, a peer with another clock gets a chance first. Failing that, this replica
+            // rewinds the record, unless its own clock is more likely to be wrong.
+            if record.has_later_token_than(self.token) {
+                self.wait_as_former_owner(&record).await;
             } else if is_ahead && !self.is_last_resort && self.has_peers()? {
                 return Ok(TurnEnd::ClockDisagrees);
             } else if is_ahead && let Some(rewound) = record.reset(times.now) {
@@ -126,6 +124,22 @@ impl<'j> Turn<'j> {
             }
         }
         Ok(TurnEnd::Stopped)
+    }
+
+    /// Returns how the turn ends if another replica is more eligible, or should try a job that fails here.
+    fn give_way_to_better_replica(&self) -> Option<TurnEnd> {
+        let job = self.job;
+        if self.mode.is_outranked(&job.settings.name) {
+            return Some(TurnEnd::Outranked);
+        }
+
+        if let Some(cause) = self.local_fault()
+            && self.mode.has_eligible_competitor(&job.settings.name)
+        {
+            log!(job.monitor, warn, "passing a scheduled job to another replica, because {cause}");
+            return Some(TurnEnd::Failing);
+        }
+        None
     }
 
     /// Returns the reason why the job may do better on another replica, if there is one.
@@ -184,7 +198,7 @@ impl<'j> Turn<'j> {
     /// Logs a warning and pauses. Called when the job's record has a newer fencing token than this replica. A
     /// newer token means that this replica's lease has expired unnoticed. That can happen in a paused virtual
     /// machine, because its clocks stop.
-    async fn wait_as_former_holder(&self, record: &Record) {
+    async fn wait_as_former_owner(&self, record: &Record) {
         let token = record.token.map(u64::from).unwrap_or_default();
         self.job.monitor.store_failed(&format!("the record belongs to the later fencing token {token}"));
         self.unless_stopped(sleep(CLOCK_INTERVAL)).await;
@@ -218,7 +232,8 @@ impl<'j> Turn<'j> {
     ) -> Result<(), Stopped> {
         let job = self.job;
 
-        // This replica owns the job and is not running it, so any run without a result is lost.
+        // This replica owns the job and is not running it, so any run without a result is lost. This corrects only
+        // the history of runs. `Step::RecordLostRun` then counts the failure for the occurrence.
         let lost_runs = record.runs.mark_lost();
         if !lost_runs.is_empty() {
             if self.save(version, &mut record).await {
@@ -229,7 +244,7 @@ impl<'j> Turn<'j> {
 
         let schedule = job.schedule_in_force(&record);
         let in_force =
-            ScheduleInForce { schedule: &schedule, is_replaced: record.schedule != job.schedule_text };
+            ScheduleInForce { schedule: &schedule, is_outdated: record.schedule != job.schedule_text };
         match next_step(&record, in_force, job.settings.policy, times) {
             Step::WaitUntil(time) => self.wait_until(time, work).await?,
             Step::Run(attempt) => {
@@ -278,7 +293,7 @@ impl<'j> Turn<'j> {
     ) -> Result<(), Stopped> {
         if let Some(crashes) = record.crashes {
             let has_spare = self.mode.has_eligible_competitor(&self.job.settings.name);
-            if let Some(time) = postponed(crashes, has_spare, now) {
+            if let Some(time) = postponed_until(crashes, has_spare, now) {
                 return self.wait_until(time, work).await;
             }
         }
@@ -371,6 +386,7 @@ impl<'j> Turn<'j> {
                 self.save(version, record).await;
             }
             Store::Row(_) => {
+                // A write to a row can be refused, and the skip has then not happened.
                 if self.save(version, record).await {
                     self.job.monitor.occurrences_skipped(skip);
                 }
@@ -405,7 +421,7 @@ impl<'j> Turn<'j> {
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
-        self.job.is_holder.set(false);
+        self.job.is_owner.set(false);
     }
 }
 

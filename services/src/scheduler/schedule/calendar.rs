@@ -75,6 +75,7 @@ impl Calendar {
             return None;
         }
 
+        // Occurrences are whole seconds, so the search begins at the next whole second.
         let from = i64::try_from(time / MILLIS_PER_SECOND + 1).ok()?;
         let next_second = match &self.zone {
             Some(zone) => self.first_in_zone(&zone.rules, from)?,
@@ -104,6 +105,7 @@ impl Calendar {
             from = from.max(changed_at + repeated_seconds);
         }
 
+        // Each pass searches the period before `change`, in which the clock has `offset`.
         for change in zone.following(start) {
             let next = self.first_at_offset(offset, from)?;
             let changes_at = change.timestamp().as_second();
@@ -159,6 +161,7 @@ impl Calendar {
     /// Returns the `n`-th latest occurrence in `(after, until]`, by moving a search window backwards from
     /// `until`. Each window is searched forwards, so that the result is consistent with the `after` method.
     pub(super) fn nth_latest(&self, mut after: u64, mut until: u64, n: u32) -> Option<u64> {
+        // The result is always the `missing`-th latest occurrence in what remains of `(after, until]`.
         let mut missing = n as usize;
         let mut window_width = MILLIS_PER_SECOND;
         while after < until {

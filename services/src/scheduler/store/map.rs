@@ -45,13 +45,17 @@ const READ_BACKOFF: Duration = Duration::from_millis(200);
 /// How many superseded entries are kept if they are too old to be removed safely. See `remove_superseded`.
 const MAX_OLD_ENTRIES: usize = 8;
 
-/// The key of a pause consists of this name and the pause's revision. No node has this name.
-const PAUSE_WRITER: &str = "";
+/// The key of one copy of the job's record. There are two kinds, which share one type because the map's format
+/// is fixed:
+///
+/// - A [`node_key`] has the name and the instance ID of the node that wrote the copy.
+/// - A [`pause_key`] has [`PAUSE_KEY_NAME`] and the revision of a pause or resume.
+type Key = (String, u64);
 
-/// The name and instance ID of the node that wrote a copy of the job's record.
-type Writer = (String, u64);
+/// The name in every pause key. No node has this name.
+const PAUSE_KEY_NAME: &str = "";
 
-type Records = SharedMap<Writer, Json<Record>>;
+type Records = SharedMap<Key, Json<Record>>;
 
 pub(in crate::scheduler) struct MapStore {
     node: WeakCluster,
@@ -63,6 +67,7 @@ pub(in crate::scheduler) struct MapStore {
 
 impl MapStore {
     pub(in crate::scheduler) fn new(inner: &Inner, job: &str, options: MapOptions) -> Self {
+        // Records merge by their content, so they must be visible even if the local clock is behind.
         let options = options.accept_future_writes();
         Self { node: inner.node.clone(), name: format!("{PREFIX}{job}"), options, map: RefCell::default() }
     }
@@ -119,6 +124,10 @@ impl MapStore {
     }
 
     /// Removes the entries of former members that add nothing to `record`.
+    ///
+    /// Only `remove_version` spares a newer value that a peer may have. It does not work for an old entry: its
+    /// tombstone is as old as the removed value, and could expire before the peers have it. Up to
+    /// [`MAX_OLD_ENTRIES`] old entries therefore stay.
     fn remove_superseded(&self, map: &Records, record: &Record) -> Result<(), ShareError> {
         let view = self.node()?.view();
         let copy = LocalCopy::of_map(map);
@@ -127,29 +136,30 @@ impl MapStore {
             None => false,
         };
 
+        // Newest first, so that the old entries which stay are the most recent.
         let mut entries = copy.entries();
         entries.sort_by_key(|entry| Reverse(entry.time()));
 
         let mut old_entries_kept = 0;
         for entry in entries {
-            let Some(writer) = copy.decode::<Writer>(entry.key()) else { continue };
+            let Some(key) = copy.decode::<Key>(entry.key()) else { continue };
             // The entries of members stay, because two owners with equal records would remove each other's entries.
-            if is_pause_key(&writer) || is_member(&writer, &view) {
+            if is_pause_key(&key) || is_key_of_member(&key, &view) {
                 continue;
             }
             if !entry.value().is_some_and(is_superseded) {
                 continue;
             }
 
-            // `remove_version` spares newer values, but its tombstone is as old as the removed value. That
-            // tombstone must not expire before the peers have it.
             let age = copy.now().saturating_sub(entry.time());
-            if age < copy.retention() / 2 {
+            let is_recent = age < copy.retention() / 2;
+            if is_recent {
                 copy.remove_version(&entry);
             } else if old_entries_kept < MAX_OLD_ENTRIES {
                 old_entries_kept += 1;
             } else {
-                map.remove(&writer)?;
+                // This could erase a newer value too, but otherwise the map would grow without limit.
+                map.remove(&key)?;
             }
         }
         Ok(())
@@ -187,10 +197,10 @@ impl MapStore {
         Ok(())
     }
 
+    /// Writes `record` under this node's key, and under the key of its pause.
     fn insert(&self, map: &Records, record: &Record) -> Result<(), ShareError> {
-        let id = self.node()?.view().local().id.clone();
-        let writer = (id.name().to_owned(), id.run());
-        if let Err(error) = map.insert(writer, Json(record.clone())) {
+        let key = node_key(&self.node()?);
+        if let Err(error) = map.insert(key, Json(record.clone())) {
             if matches!(error, ShareError::Closed) {
                 // An earlier job of the same name was closing the map. The next call opens it again.
                 self.map.take();
@@ -208,6 +218,7 @@ impl MapStore {
 
         let is_closed = watcher.changed().await.is_err();
         if is_closed {
+            // Forget the closed map, so that the next call of `open` opens it again.
             self.map.take();
             pending::<()>().await;
         }
@@ -220,27 +231,43 @@ impl MapStore {
     }
 }
 
-fn is_pause_key((name, _): &Writer) -> bool {
-    name == PAUSE_WRITER
+fn node_key(node: &Cluster) -> Key {
+    let view = node.view();
+    let id = &view.local().id;
+    (id.name().to_owned(), id.run())
 }
 
-/// Returns whether a writer is still in the member list, and has not left.
-fn is_member((name, instance_id): &Writer, view: &View) -> bool {
+fn pause_key(revision: u64) -> Key {
+    (PAUSE_KEY_NAME.to_owned(), revision)
+}
+
+fn is_pause_key((name, _): &Key) -> bool {
+    name == PAUSE_KEY_NAME
+}
+
+/// Returns whether the node of a [`node_key`] is still in the member list, and has not left.
+fn is_key_of_member((name, instance_id): &Key, view: &View) -> bool {
     view.get(name).is_some_and(|member| member.id.run() == *instance_id && member.state != MemberState::Left)
 }
 
 /// Copies `record` to the key of its pause, unless that key exists, and removes the keys of earlier pauses.
+///
+/// An owner with an outdated file does not know the new key, so it cannot erase the pause.
 fn insert_pause(map: &Records, record: &Record) -> Result<(), ShareError> {
     let Some(pause) = record.pause else { return Ok(()) };
-    let key = (PAUSE_WRITER.to_owned(), pause.revision);
+    let key = pause_key(pause.revision);
     if map.contains_key(&key) {
         return Ok(());
     }
     map.insert(key, Json(record.clone()))?;
 
+    remove_pauses_before(map, pause.revision)
+}
+
+fn remove_pauses_before(map: &Records, latest_revision: u64) -> Result<(), ShareError> {
     for (key, _) in &map.to_vec() {
         let (_, revision) = key;
-        if is_pause_key(key) && *revision < pause.revision {
+        if is_pause_key(key) && *revision < latest_revision {
             map.remove(key)?;
         }
     }

@@ -27,6 +27,7 @@ impl Turn<'_> {
                 return queued;
             }
         }
+        // The queue is closed, so no further command can arrive.
         pending().await
     }
 
@@ -69,12 +70,14 @@ impl Turn<'_> {
     async fn load_if_owner(&self) -> Option<(Version, Record)> {
         let loaded = self.job.sync().await?;
         let record = loaded.record?;
-        if record.token > self.token {
+        if record.has_later_token_than(self.token) {
             return None;
         }
         Some((loaded.version, record))
     }
 
+    /// Saves a pause or its end, and replies once the other copies of the record have it. If the record cannot be
+    /// loaded or saved, the command is dropped, so that its sender repeats it.
     async fn pause_or_resume(&self, QueuedCommand { command, reply }: QueuedCommand) -> Result<(), Stopped> {
         let job = self.job;
         let Some((version, mut record)) = self.load_if_owner().await else { return Ok(()) };

@@ -121,6 +121,7 @@ impl Turn<'_> {
         job.update_status(&record);
 
         let began = now();
+        // The reply precedes the run, because a run must not start once the sender has given up.
         let is_sender_waiting = self.reply_with_status(reply)?;
         let end = if is_sender_waiting {
             log!(job.monitor, info, "manual run of a scheduled job started");
@@ -154,6 +155,7 @@ impl Turn<'_> {
     /// Calls the application's closure. Meanwhile, forwards stop requests to it, and executes operators' commands.
     async fn call_job(&self, record: &Record, call: Call, work: &mut impl Work) -> RunEnd {
         let _in_progress = NodeSingletons::of(self.mode.inner()).begin_run(&self.job.settings.name);
+        // The run gets a channel of its own, which starts with any stop request that the turn already has.
         let stop = watch::Sender::new(*self.stop.borrow());
         let run = Run {
             scheduled_for: system_time(call.scheduled_for),
@@ -170,6 +172,7 @@ impl Turn<'_> {
         };
         tokio::select! {
             biased;
+            // The counter also catches a panic, which is the outer error.
             result = self.job.run_counter.run(async { work(run, self.token).await }) => match result {
                 Ok(Ok(())) => RunEnd::Completed,
                 // After a stop request, an error is not a failure.
