@@ -97,6 +97,7 @@ impl<'s> Adapter<'s> {
         let issue_key = |parent: Option<&Session>| {
             let now = sessions.now();
             let prefix = match deleted_prefix {
+                // A renewal continues the deleted key's prefix, so that a logout ends both keys.
                 Some(prefix) if parent.is_some() => prefix.renewed(now),
                 _ => KeyPrefix::random(&sessions.random, now),
             };
@@ -122,6 +123,8 @@ impl<'s> Adapter<'s> {
     /// Fails if the caller would issue a cookie that the other replicas cannot decrypt.
     fn check_cookie_key(&self) -> Result<(), SessionError> {
         let cookie_key = &self.calls.sessions.cookie_key;
+        // The plain middleware knows only one secret, which must be the cluster's. `ClusterSessionMiddleware` may
+        // use any valid secret. Without a secret, the application manages the key.
         let is_usable = if let Caller::PlainMiddleware { secret: Some(secret), .. } = &self.calls.store.caller
         {
             cookie_key.current_or_propose() == Some(**secret)
@@ -151,7 +154,8 @@ impl<'s> Adapter<'s> {
             return Ok(key);
         }
 
-        // The new key keeps the ID, so that a revocation that has not arrived yet applies to it too.
+        // The session has expired or ended since its load. An expired session is recreated under a new key. That key
+        // keeps the ID, so that a revocation that has not arrived yet applies to it too.
         let old_session = prefix.session(&key);
         let (new_key, new_session) = prefix.issue_key(&sessions.random);
         let base = self.calls.base(old_session.key).or_else(|| sessions.record(old_session.key));

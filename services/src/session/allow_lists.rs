@@ -81,6 +81,7 @@ impl AllowLists {
     }
 
     /// Returns the time until which the existing lists cover the sessions that were created since `start`.
+    /// A list may begin slightly later than `start`, because its times come from another clock.
     pub(super) fn covered_until(&self, start: u64) -> u64 {
         let latest_start = start.saturating_add(MAX_CLOCK_SKEW);
         self.with_parts(|parts| {
@@ -131,9 +132,11 @@ impl AllowLists {
         }
     }
 
+    /// Returns whether `creation_times` includes all sessions to which the part in `write` can still apply.
     fn is_covered(&self, write: &Write, creation_times: &Range<u64>) -> bool {
         let part = write.value().and_then(|value| self.local_copy.decode::<Part>(value));
-        let max_age = self.local_copy.now().saturating_sub(write.time()).saturating_add(MAX_CLOCK_SKEW);
+        let age = self.local_copy.now().saturating_sub(write.time());
+        let max_age = age.saturating_add(MAX_CLOCK_SKEW);
         let Some(part) = part else { return false };
 
         // The oldest sessions of a list reach their maximum lifetime while the list ages.
@@ -158,6 +161,7 @@ impl AllowLists {
         for number in 0.. {
             let part_len = remaining.len().min(self.max_part_len);
             let (in_part, after_part) = remaining.split_at(part_len);
+            // A part's range ends just before the first token of the next part.
             let next_token = after_part.first().copied();
             let last_token = next_token.map_or(Token::MAX, |next| next - 1);
 

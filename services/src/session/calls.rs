@@ -107,8 +107,11 @@ impl<'s> Calls<'s> {
         let (status, stored) = found;
         let status = self.status_for_cookie(status);
 
-        let is_recorded = self.with_request(|request| request.record_load(status, stored.as_ref())).is_some();
-        if !is_recorded && let Status::Valid(session) = status {
+        // Outside a request, the load is recorded for the current task instead.
+        let recorded_in_request = self.with_request(|request| request.record_load(status, stored.as_ref()));
+        if recorded_in_request.is_none()
+            && let Status::Valid(session) = status
+        {
             self.sessions.other_tasks.record_load(session);
         }
         Ok((status, stored))
@@ -234,6 +237,7 @@ impl<'s> Calls<'s> {
             return self.sessions.tolerate_non_final(result);
         };
 
+        // `status` describes the request's own session, which need not be the session of `key`.
         let result = match status {
             Some(Status::Valid(session)) if session.key == key_hash => self.delete_own(session, intent).await,
             // The application may also delete the sessions of other clients.
@@ -262,6 +266,7 @@ impl<'s> Calls<'s> {
         }
     }
 
+    /// Ends the request's own session. Unless this is known to be a logout, only the session's current key ends.
     async fn delete_own(&self, session: Session, intent: Intent) -> Result<(), SessionError> {
         let deleted_before = self.with_request(|request| request.record_deletion(session.key));
         // A renewal changes the key, so a second deletion of the same key is a logout.
@@ -286,6 +291,7 @@ impl<'s> Calls<'s> {
             }
         }
 
+        // No request will continue this deletion, so it is a logout. The caller may still be `cycle_id`.
         other_tasks.record_cycle(key.hash());
         self.log_out(key).await
     }
@@ -298,6 +304,7 @@ impl<'s> Calls<'s> {
             return self.delete(key).await;
         }
 
+        // No request in this task has loaded the session, so the key must be looked up.
         self.ensure_synced().await?;
         let sessions = self.sessions;
         sessions.other_tasks.record_cycle(key.hash());
@@ -323,6 +330,7 @@ impl<'s> Calls<'s> {
         let sessions = self.sessions;
         let key_hash = key.hash();
 
+        // The request has not loaded a valid session, but a concurrent renewal may just have revoked the key.
         if self.is_in_request() {
             if let Some(session) = self.session_in_renewal(key_hash) {
                 sessions.end(&session, Ending::Logout).await?;
@@ -330,6 +338,7 @@ impl<'s> Calls<'s> {
             return self.delete(key).await;
         }
 
+        // Outside a request, an earlier load reveals the lineage even if the key has been replaced since.
         let loaded = sessions.other_tasks.loaded_session(key_hash);
         let Some(session) = loaded.or_else(|| self.session_in_renewal(key_hash)) else {
             return self.log_out(key).await;
@@ -345,11 +354,13 @@ impl<'s> Calls<'s> {
         self.sessions.revocations.may_be_renewing(&id).then_some(Session { key, id })
     }
 
+    /// Looks up the session of `key`, and ends its whole lineage.
     async fn log_out(&self, key: &impl Key) -> Result<(), SessionError> {
         self.ensure_synced().await?;
         let sessions = self.sessions;
 
         let (status, _) = sessions.look_up(key).await?;
+        // A request for which this task works must still be able to remove its cookie.
         if !self.is_in_request() && !matches!(status, Status::Invalid(_)) {
             sessions.other_tasks.record_logout();
         }

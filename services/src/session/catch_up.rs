@@ -26,7 +26,7 @@ impl CatchUp {
     /// Tries to fetch a session that was `created` at this time, in microseconds since 1970. `has_arrived`
     /// reports whether `local_copy` has the session.
     pub(super) async fn fetch(&self, local_copy: &LocalCopy, created: u64, has_arrived: impl Fn() -> bool) {
-        // The peers have probably dropped a session that is older than these times too.
+        // If a session is old or may have been evicted, the peers have probably dropped it too.
         let recent_since = local_copy.now().saturating_sub(MAX_CLOCK_SKEW);
         let evicted_before = local_copy.cutoffs().unprotected;
         if created < recent_since.max(evicted_before) {
@@ -34,6 +34,7 @@ impl CatchUp {
         }
 
         let Ok(mut last_failure) = timeout(TIMEOUT, self.last_failure.lock()).await else { return };
+        // The attempt that held the lock may have fetched this session too.
         if has_arrived() || last_failure.is_some_and(|time| time.elapsed() < BACKOFF) {
             return;
         }

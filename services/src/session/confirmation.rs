@@ -26,6 +26,7 @@ pub(super) async fn confirm(
     // If the local disk has used up the time, that is not the fault of a replica that has stalled.
     let has_timed_out = Instant::now() >= deadline && report.save_error.is_none();
     for (replica, reason) in report.missing {
+        // A flush that ends before its deadline has given up on the replica because that replica is unreachable.
         let is_unreachable = reason == MissingReason::Timeout && !has_timed_out;
         if !is_unreachable {
             return Err(SessionError::Unconfirmed { replica, reason });

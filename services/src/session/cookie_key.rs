@@ -80,6 +80,7 @@ impl CookieKey {
     }
 
     /// Returns the secret that is most likely the secret of the cluster, even on a replica that is not synced.
+    /// Like [`current_or_propose`](Self::current_or_propose), this may propose the derived secret.
     pub(super) fn best_guess(&self) -> Secret {
         self.current_or_propose().or_else(|| self.oldest_secret()).unwrap_or(self.derived)
     }
@@ -167,7 +168,8 @@ fn other_valid_secrets(mut proposals: Vec<Proposal>) -> Vec<(u64, Secret)> {
     proposals.sort_unstable();
     let Some(&(oldest_time, current_secret)) = proposals.first() else { return Vec::new() };
 
-    // This is the real time of the last replacement, or 0 if the oldest proposal is not a replacement.
+    // This reverses the dating in `replace`, and yields the real time of the last replacement. An ordinary proposal
+    // is dated after the epoch, and yields 0.
     let replaced_at = REPLACEMENT_EPOCH.saturating_sub(oldest_time) * MILLISECOND;
     let earliest_valid_time = replaced_at.max(oldest_time.saturating_add(REPLACED_WITHIN));
 

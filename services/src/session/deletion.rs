@@ -46,6 +46,7 @@ impl PendingDeletion {
         prefix: KeyPrefix,
     ) -> Result<(), SessionError> {
         let sessions = &self.sessions;
+        // After `end_where` in this task, the old session is over, so a renewal is a new login.
         let renewal = if sessions.other_tasks.was_ended_by_this_task(session.key) {
             Renewal::as_new_login(session)
         } else {

@@ -74,11 +74,12 @@ impl Sessions {
             return Ok(());
         }
 
-        // Only the session's entries show its lineage. A replica without them takes the key for the lineage.
+        // Only the session's entries show its lineage. A replica without them guesses that the key is the lineage.
         if !self.has_entries(key) {
             // `id.lineage` may be such a guess, which would not match the entries on other replicas.
             self.revoke(Revocation::Session(key))?;
         } else if key != id.lineage {
+            // This replica knows the real lineage, and also revokes the one that other replicas would guess.
             self.revoke(Revocation::Lineage(key))?;
         }
         Ok(())
@@ -98,7 +99,8 @@ impl Sessions {
         Ok(())
     }
 
-    /// Keeps requests with the `old` key from touching the client's new cookie.
+    /// Notifies the replicas that the client of `old` is getting a new key, so that requests with the old key do
+    /// not touch the new cookie. The notice travels as a revocation, but ends nothing.
     pub(super) async fn announce_new_key(&self, old: &Session) -> Result<(), SessionError> {
         let result = match self.revoke(Revocation::notice_of_new_key(&old.id)) {
             Ok(()) => self.confirm_revocations().await,

@@ -13,6 +13,7 @@ pub(super) static EVICTION: Policy = Policy::new(rank, other_entry_key);
 
 /// Ranks the encoded record of an entry.
 fn rank(value: &[u8]) -> Rank {
+    // `RawRecord` reads only the usual layout, but is faster than `Summary`, which uses serde.
     let (is_unused, expires) = if let Some(record) = RawRecord::of(value) {
         (record.is_unused, record.last_expiry())
     } else if let Some(summary) = Summary::of(value) {

@@ -46,6 +46,7 @@ impl Sessions {
             _ => None,
         };
         let Some(id) = stored_id.or_else(|| self.id_of_absent(key, key_hash)) else {
+            // Without an ID, the key counts as made up, unless the search has failed.
             found?;
             let placeholder_id = Id::first(key_hash, 0);
             return Ok((self.status_of_ended(&placeholder_id), None));
@@ -77,6 +78,7 @@ impl Sessions {
             return self.status_of_ended(&session.id);
         }
 
+        // Any remaining entries have expired. Without entries, only the age of the key can show an expiry.
         let has_expired =
             self.has_entries(session.key) || !self.may_recreate(&session) || key.is_past_first_ttl(self);
         if has_expired { Status::Expired(session) } else { Status::Missing(session) }

@@ -147,6 +147,10 @@ impl OtherTasks {
     }
 
     /// Records that this task has ended a session with `end_where` or `end_matching`.
+    ///
+    /// A task that both ends a session and calls `cycle_id` logs its client in again. The two calls can come in
+    /// either order, so whichever of this method and [`record_cycle`](Self::record_cycle) runs second records a
+    /// [`Deletion::AfterEnding`].
     pub(super) fn record_ending(&self, key: Hash, id: Option<Id>) {
         let Some(task) = TaskId::current() else { return };
         self.ended.insert((task, key));
@@ -159,7 +163,8 @@ impl OtherTasks {
         }
     }
 
-    /// Records that this task has called `cycle_id`, or may have called it.
+    /// Records that this task has called `cycle_id`, or may have called it. If the task has already ended the
+    /// session, this also records a [`Deletion::AfterEnding`].
     pub(super) fn record_cycle(&self, key: Hash) {
         let Some(task) = TaskId::current() else { return };
         self.cycled.insert((task, key));

@@ -58,7 +58,7 @@ impl Renewal {
             return Ok(false);
         }
 
-        // In this order, a search always finds the session.
+        // The old entries go last, so that a concurrent `end_where` finds the session under at least one key.
         sessions.insert(new, record)?;
         sessions.remove_entries(self.old.key);
 

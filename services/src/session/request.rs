@@ -111,7 +111,8 @@ pub(super) struct Request {
     /// cookie. If the cookie is unknown, it is the first session that was loaded.
     pub(super) status: Option<Status>,
     base: Option<Base>,
-    /// The session for which the request follows the deletions of other tasks.
+    /// The first valid session that the request has loaded. It is registered in `other_tasks`, through which the
+    /// request learns if a spawned task deletes it.
     followed: Option<Session>,
     pub(super) known_rules: KnownRules,
 
@@ -136,6 +137,7 @@ impl Request {
     /// Runs the framework's middleware for one request, and completes a logout. Returns the middleware's
     /// output, and the final state of the request.
     pub(super) async fn serve<T>(sessions: &Arc<Sessions>, middleware: impl Future<Output = T>) -> (T, Self) {
+        // The scope drops its value when it ends, so the request is taken out just before.
         let run_middleware = async {
             let output = middleware.await;
             let request = CURRENT.with(RefCell::take);
@@ -232,6 +234,7 @@ impl Request {
         rules.have_ended(&base) && !rules.have_ended_except(&base, &self.known_rules.added)
     }
 
+    /// Records the result of loading the request's own session, and starts to follow the first valid session.
     pub(super) fn record_load(&mut self, status: Status, stored: Option<&Stored>) {
         // If a reload finds that the session has ended, the request must still know the session's lineage.
         if self.session().is_some() && stored.is_none() {
@@ -258,7 +261,7 @@ impl Request {
         }
     }
 
-    /// Returns whether the request had already deleted a key.
+    /// Records that the request has deleted `key`. Returns whether it had already deleted a key.
     pub(super) fn record_deletion(&mut self, key: Hash) -> bool {
         let earlier = self.deleted.replace(DeletedKey { key, time: Instant::now() });
         earlier.is_some()
@@ -280,7 +283,8 @@ impl Request {
         self.is_cycled = false;
     }
 
-    /// Returns whether this is the first write to the session that the request has loaded.
+    /// Records a save of `session`. Returns whether it is the first save of the session that the request has loaded.
+    /// `is_for_cookie` is true if the session is known to be the one whose key goes into the cookie.
     pub(super) fn record_save(&mut self, session: Session, is_for_cookie: bool) -> bool {
         let own_session = self.session();
         if own_session == Some(session) {
@@ -289,6 +293,7 @@ impl Request {
             return is_first_save;
         }
 
+        // The saved session is not the loaded one. If a spawned task has renewed it, the cookie may get its key.
         let is_renewed_by_other_task =
             is_for_cookie || own_session.is_some_and(|loaded| self.sessions.has_ended(&loaded));
         if is_renewed_by_other_task {
@@ -342,6 +347,8 @@ impl Request {
         }
     }
 
+    /// Plans the renewal of `old`. Takes over a deletion that another task has made for this renewal, so that
+    /// the deletion does not become a logout.
     fn renewal(&self, old: Session) -> Renewal {
         // If the request has not deleted the old key, then another task may have done so for the request.
         if self.deleted.is_none() {
@@ -373,6 +380,7 @@ impl Request {
         let deleted_by_other_task = self.stop_following();
         let result = match (self.status, deleted_by_other_task) {
             (Some(Status::Valid(session)), _) if self.is_logout() => self.sessions.complete_logout(&session),
+            // This replica has no entries of a missing session to remove.
             (Some(Status::Missing(session)), _) if self.intent == Intent::LogOut => {
                 self.sessions.revoke_lineage(&session)
             }
@@ -387,7 +395,8 @@ impl Request {
         true
     }
 
-    /// Returns the followed session if another task has deleted it, and no request is left to renew it.
+    /// Unregisters the followed session. Returns it if another task has deleted it, and no request is left to
+    /// renew it.
     fn stop_following(&mut self) -> Option<Session> {
         let session = self.followed.take()?;
         let deletion = self.sessions.other_tasks.remove_request(session.key);
@@ -429,6 +438,7 @@ impl Request {
             Some(Status::Valid(session)) => has_valid_key || !self.sessions.has_ended(&session),
             Some(Status::Missing(_)) => has_valid_key,
             Some(Status::Replaced) => has_valid_key || self.intent == Intent::LogOut,
+            // Overwriting such a cookie is safe whenever removing it is.
             Some(Status::Invalid(_) | Status::Expired(_)) | None => self.may_remove_cookie(),
         }
     }

@@ -74,6 +74,7 @@ impl Revocations {
 
         let by_lineage = Revocation::Lineage(id.lineage).encode();
         let by_id = Revocation::Session(id.session).encode();
+        // With `tower-sessions`, `by_id` equals `by_key`, which saves a lookup.
         let candidates: &[_] =
             if id.session == key { &[by_key, by_lineage] } else { &[by_key, by_lineage, by_id] };
         self.local_copy.contains_any(candidates) || self.allow_lists.excludes(key, id.created)
@@ -88,12 +89,14 @@ impl Revocations {
         self.local_copy.get(&Revocation::Session(session).encode())
     }
 
-    /// Returns whether a request may still be about to issue a new key for this session.
+    /// Returns whether a renewal has revoked this key within the last hour. Its request may still be about to
+    /// issue the new key.
     pub(super) fn may_be_renewing(&self, id: &Id) -> bool {
         self.recent_revocation_time(id.session).is_some() && !self.is_lineage_revoked(id)
     }
 
-    /// Returns whether a session was renewed a moment ago, so that its client may already have the new key.
+    /// Returns whether a session was renewed within the last [`IN_FLIGHT_TIME`], so that its client may already
+    /// have the new key. Either the revocation of the old key or a notice of the new key shows that.
     pub(super) fn was_just_renewed(&self, id: &Id) -> bool {
         let was_just_replaced = self.was_just_revoked(id.session) && !self.is_lineage_revoked(id);
         was_just_replaced || self.was_just_revoked(notice_hash(id))
@@ -114,7 +117,8 @@ impl Revocations {
         was_just_written || self.arrivals.contains(session)
     }
 
-    /// Returns the timestamp of a session's revocation, unless it is too old to be the current time of any replica.
+    /// Returns the timestamp of a session's revocation, unless it is older than [`MAX_CLOCK_SKEW`], which is an hour.
+    /// A younger revocation may just have been written by a replica whose clock is behind.
     fn recent_revocation_time(&self, session: Hash) -> Option<u64> {
         let revocation = self.of_session(session).filter(|write| write.value().is_some())?;
         let age = self.local_copy.now().saturating_sub(revocation.time());

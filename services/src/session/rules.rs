@@ -126,13 +126,15 @@ impl Rules {
         KnownRules { arrival_count: self.index().arrival_count, added: Vec::new() }
     }
 
-    /// Adds a rule, which replaces this replica's earlier rule for the same field and value.
+    /// Adds a rule, which replaces this replica's earlier rule for the same field and value, and arranges that the
+    /// `spared` login is exempt from it.
     pub(super) fn add(
         &self,
         field: &str,
         value_hash: Hash,
         spared: Spared<'_>,
     ) -> Result<RuleVersion, ShareError> {
+        // The ID depends only on the field, the value and this replica, so a repeated call has the same key.
         let condition_hash = SipHasher24::new_with_key(&value_hash).hash(field.as_bytes());
         let id = condition_hash.h1 ^ self.local_copy.id();
         let rule = Rule { field: field.to_owned(), value: value_hash, id };
@@ -157,6 +159,7 @@ impl Rules {
                 }
             }
             Spared::FirstLogin => {
+                // The login must have begun after the replaced rule arrived, unless that rule would still spare it.
                 let required_arrivals = match replaced {
                     Some(replaced) => replaced.spares_login_after.unwrap_or(replaced.arrival),
                     None => 0,
@@ -194,7 +197,8 @@ impl Rules {
         time: u64,
         known: &mut KnownRules,
     ) -> Stamp {
-        // In this order, a rule that arrives in between cannot make an unchanged value look like a login.
+        // A rule that matches `state` but not `base` indicates a login. `base` is matched second, so that a rule
+        // which arrives between the two calls cannot make an unchanged value look like a login.
         let matches = self.matches(state);
         let base_matches = base.map(|base| self.matches(&base.state)).unwrap_or_default();
 
@@ -265,6 +269,7 @@ impl Rules {
             for value_hash in [stored_hash, unpacked_hash, any_hash].into_iter().flatten() {
                 let all_ids = (value_hash, 0)..=(value_hash, u64::MAX);
                 for (_, &rule) in rules.range(all_ids) {
+                    // A rule's field is either a name or already a JSON pointer. `ANY_FIELD` is the empty pointer.
                     let is_plain_name = value_hash != ANY_VALUE && state.contains_key(field);
                     let pointer = if is_plain_name { pointer_to("", field) } else { field.clone() };
                     let is_hidden_from_0_1_5 = Some(value_hash) != stored_hash;

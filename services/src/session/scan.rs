@@ -172,6 +172,7 @@ impl Sessions {
             }
         };
 
+        // A repeated search counts no session twice, because it skips those that have already ended.
         let mut is_complete = false;
         for _ in 0..MAX_ATTEMPTS {
             is_complete = self.search(&mut end_if_matching).await;
@@ -188,6 +189,7 @@ impl Sessions {
         }
         revocations_confirmed?;
 
+        // Unprotected sessions are those whose cookie has never come back. Their eviction does not fail the call.
         let protected_only = true;
         if !is_complete || self.local_copy.may_lack_entries(protected_only) {
             return Err(SessionError::Incomplete);
@@ -210,6 +212,7 @@ impl Sessions {
     async fn search(&self, mut visit: impl FnMut(Hash)) -> bool {
         let mut events = self.records.events();
         let mut is_complete = true;
+        // The events are read after every session, so that their queue does not overflow.
         self.scan(|key, _| {
             visit(key);
             is_complete &= visit_written_keys(&mut events, &mut visit);

@@ -109,6 +109,7 @@ impl Sessions {
             self.cookie_key.proposals.sync_state(),
         ];
         // Older versions lack these values, so a replica can be the first to have them in an existing cluster.
+        // `SyncState::First` therefore counts only for the original values.
         let newer_values = [self.revocations.allow_lists.map.sync_state(), self.rules.map.sync_state()];
 
         if original_values.contains(&SyncState::Unsynced) || newer_values.contains(&SyncState::Unsynced) {
@@ -202,6 +203,8 @@ impl Sessions {
     pub(super) fn mark_used(&self, session: &Session, stored: &Stored) {
         let now = self.now();
         let is_due = self.is_mark_due(stored.last_write, now);
+        // The first use always needs a mark. A write from a faster clock keeps looking due, so `marked_ahead` keeps
+        // each further read from marking the session again.
         let needs_mark = stored.record.is_unused || (is_due && !self.marked_ahead.contains(session.key));
         if !needs_mark {
             return;
@@ -227,6 +230,7 @@ impl Sessions {
         }
 
         // Beyond the capacity, even sessions that were used within these intervals may be evicted.
+        // `eviction_age` is the age of the newest used sessions that the map has evicted.
         let eviction_age = now.saturating_sub(self.local_copy.cutoffs().protected);
         age >= eviction_age / MARKS_BEFORE_EVICTION
     }
@@ -240,7 +244,7 @@ impl Sessions {
         Ok(())
     }
 
-    /// Returns when a session expires if it gets this TTL now.
+    /// Returns when a session expires if it gets this TTL now. Warns once if a TTL exceeds the maximum lifetime.
     fn expiry(&self, id: &Id, ttl: Duration) -> u64 {
         // Use time 0 rather than the current time, so that the session also expires on a replica whose clock
         // is behind.

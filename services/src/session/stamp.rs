@@ -98,6 +98,7 @@ impl Stamp {
     }
 
     /// Records `now` as the time of each field that differs between two states, and forgets the removed fields.
+    /// A change in the session's first second needs no entry, because `began` is the default time.
     pub(super) fn record_changes(&mut self, old: &State, new: &State, now: u64) {
         self.fields.retain(|pointer, _| value_at(new, pointer).is_some());
 

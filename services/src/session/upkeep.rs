@@ -173,6 +173,8 @@ impl Upkeep {
         self.sessions.local_copy.holders() > 0
     }
 
+    /// Sweeps if the peers' cutoff has passed revocations that this replica still has.
+    ///
     /// Peers ignore the revocations before their own cutoff, and after a long partition, they may never have
     /// received some of those. A sweep revokes the affected sessions again.
     async fn sweep_if_peers_have_evicted(&mut self) {
@@ -245,10 +247,11 @@ impl Upkeep {
 
         // An eviction is worth its scan only if it includes the revocation from this time.
         let min_count = revocations.set.len() / MIN_EVICTED_DIVISOR;
-        let worthwhile_time = revocations.local_copy.nth_oldest(min_count).unwrap_or(u64::MAX);
+        let Some(worthwhile_time) = revocations.local_copy.nth_oldest(min_count) else { return Ok(None) };
         if worthwhile_time >= max_cutoff {
             return Ok(None);
         }
+        // A cutoff is exclusive, so it must lie just after that time.
         let cutoff = self.cutoff_for(count, max_cutoff).max(worthwhile_time + 1);
 
         // The list of a peer is as good as a new list, and that peer may know more sessions.
@@ -319,7 +322,8 @@ impl Upkeep {
         Ok(true)
     }
 
-    /// Returns whether this replica has every session, so that it can tell which sessions are valid.
+    /// Observes the peers again, and returns whether this replica has every session, so that it can tell which
+    /// sessions are valid.
     fn has_all_sessions(&mut self) -> bool {
         self.observe_peers();
         self.sessions.sync_state().is_synced() && self.incomplete_until < self.sessions.now()
@@ -333,7 +337,8 @@ impl Upkeep {
         copy_created.max(oldest_retained)
     }
 
-    /// Fetches the sessions that this replica has missed. Returns false if a peer may have further sessions.
+    /// Fetches the sessions that this replica has missed. Returns true if all peers have responded. Once that has
+    /// failed for [`CATCH_UP_TIMEOUT`], one peer is enough, so that a silent peer cannot prevent all evictions.
     async fn catch_up(&mut self) -> bool {
         let report = self.sessions.local_copy.refresh(self.sessions.options.timeout).await;
         // A peer that is starting may have loaded its revocations, but not yet its sessions.
@@ -372,6 +377,7 @@ impl Upkeep {
 
             let may_be_in_range = match id {
                 Some(id) => creation_times.contains(&id.created),
+                // An entry of version 0.1.3 has no ID, so its creation time is unknown.
                 None => !creation_times.is_empty(),
             };
             if may_be_in_range {

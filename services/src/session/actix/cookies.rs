@@ -57,6 +57,7 @@ pub(in crate::session) fn correct_response<B>(
     let sets_session_cookie = headers.get_all(SET_COOKIE).count() > application_cookies;
 
     if sets_session_cookie && !request.may_set_cookie() {
+        // The session's cookie follows those of the application, so only the leading headers are restored.
         let all_cookies = headers.remove(SET_COOKIE);
         for cookie in all_cookies.take(application_cookies) {
             headers.append(SET_COOKIE, cookie);

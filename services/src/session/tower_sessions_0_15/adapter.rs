@@ -33,7 +33,8 @@ use crate::session::state::State;
 use crate::session::store::{Caller, ClusterSessionStore};
 use crate::session::stored::Stored;
 
-/// Converts the cookie's ID of a valid session to the ID of its record, and back.
+/// Converts the cookie's ID of a valid session to the ID of its record, and back. This flips all bits but the sign,
+/// whereas [`stand_in`] flips all bits.
 fn alias(id: SessionId) -> SessionId {
     SessionId(id.0 ^ i128::MAX)
 }
@@ -86,6 +87,7 @@ impl<'s> Adapter<'s> {
         }
     }
 
+    /// Loads the session of a cookie for the complete layer. The record's ID is an [`alias`] or a [`stand_in`].
     async fn load_for_cookie(&self, cookie_id: SessionId) -> Result<Option<Record>, SessionError> {
         let (status, stored) = self.calls.load_own(&self.apply_substitution(cookie_id)).await?;
         let (mut record, base) = match stored {
@@ -141,6 +143,7 @@ impl<'s> Adapter<'s> {
         let key = self.apply_substitution(cookie_id).hash();
         self.calls.with_request(|request| {
             request.infer_intent(key);
+            // After a renewal or a logout, the cookie no longer gets the ID that a substitution would replace.
             if request.intent != Intent::Keep {
                 request.cookie.substitution = None;
             }
@@ -154,6 +157,7 @@ impl<'s> Adapter<'s> {
             return Plan::Discard;
         }
 
+        // This must precede the plan, because it makes a renewal after a password change count as a new login.
         self.record_password_change(state);
         self.calls.plan()
     }
@@ -209,6 +213,7 @@ impl<'s> Adapter<'s> {
         let cookie_id = self.cookie_id_of_alias(record.id).await?.unwrap_or(record.id);
         let stored_id = self.apply_substitution(cookie_id);
 
+        // If this is the empty record of a missing session, `stand_in` converts its ID back to the cookie's ID.
         let is_record_of_missing_session = self.calls.is_missing(&stand_in(stored_id));
         if is_record_of_missing_session {
             return self.store_with_substitution(stand_in(stored_id), state, ttl).await;
@@ -223,6 +228,7 @@ impl<'s> Adapter<'s> {
         // Compare with the state that this request has loaded, because a concurrent request may have changed it.
         let base = self.calls.base(session.key);
         let is_for_cookie = self.is_complete_layer();
+        // After an earlier save, a state that equals the loaded state may be a deliberate change back.
         let is_first_save =
             self.calls.with_request(|request| request.record_save(session, is_for_cookie)).unwrap_or(false);
         let is_unchanged_since_load = is_first_save && base.as_ref().is_some_and(|base| base.state == state);

@@ -39,7 +39,8 @@ use crate::session::store::ClusterSessionStore;
 pub struct ClusterSessionLayer {
     store: ClusterSessionStore,
     cookie_name: Arc<str>,
-    /// Exists while the framework has the store from `ClusterSessionStore::layer`, which `map` can discard.
+    /// Shows whether this layer is part of the *complete layer*, which `ClusterSessionStore::layer` returns. The
+    /// framework's clone of the store holds the strong reference, and `CompleteSessionLayer::map` can discard it.
     presence: Weak<()>,
 }
 
@@ -90,6 +91,8 @@ impl ClusterSessionLayer {
         }
     }
 
+    /// Puts the ID that the store has substituted into the cookie, reports a failure of the store, and drops a
+    /// cookie that must not reach the client.
     async fn correct_response<B: Default>(
         &self,
         mut response: Response<B>,
@@ -117,6 +120,7 @@ impl ClusterSessionLayer {
         sessions.remove_entries(new_id.hash());
 
         match request.status {
+            // The cookie's session has arrived in the meantime, and must not be overwritten.
             Some(Status::Missing(old)) if sessions.has_arrived(old.key) => Ok(()),
             Some(Status::Missing(old)) => {
                 sessions.insert(&old, record.into_used(old.id))?;
