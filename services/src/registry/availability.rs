@@ -71,7 +71,8 @@ pub(super) async fn watch(inner: Arc<Inner>) {
     }
 }
 
-/// Must be called before an actor is registered, so that no peer sees that actor without the mark.
+/// Makes this node publish its availability from now on. Must be called before an actor is registered, so that no
+/// peer sees that actor without the mark.
 pub(crate) fn start_publishing(inner: &Arc<Inner>) {
     if !inner.has_registered_actor.swap(true, Relaxed) {
         update_mark(inner);

@@ -118,7 +118,7 @@ impl Reachability {
         self.members = self.reachable + view.count(MemberState::Suspect) + view.count(MemberState::Dead);
     }
 
-    /// Applies a membership event.
+    /// Applies a membership event. Returns whether it has revealed a partition, or the return of a lost member.
     pub(crate) fn apply_event(
         &mut self,
         event: &MemberEvent,
@@ -133,24 +133,31 @@ impl Reachability {
             self.last_contact = Some(now);
         }
 
-        let mut was_lost_since = None;
-        match event {
-            MemberEvent::Snapshot(_) => self.lost = lost_members(view),
-            MemberEvent::Reaped { id, .. } => {
-                self.lost.remove(id);
-            }
-            _ => match event.member() {
-                Some(member) if is_lost(member.state) => self.mark_lost(member, now),
-                Some(member) => was_lost_since = self.clear_lost(&member.id),
-                None => {}
-            },
-        }
+        let was_lost_since = self.update_lost_members(event, view, now);
 
         let had_half = self.has_half();
         self.count_members(view);
         let has_become_minority = had_half && !self.has_half();
         let partitioned_since = has_become_minority.then(|| self.last_response_of_lost_members());
         ReachabilityChange { partitioned_since, was_lost_since }
+    }
+
+    /// Updates `lost`. If the event shows that a lost member has returned, returns since when it was lost.
+    fn update_lost_members(&mut self, event: &MemberEvent, view: &View, now: Instant) -> Option<Instant> {
+        match event {
+            MemberEvent::Snapshot(_) => self.lost = lost_members(view),
+            MemberEvent::Reaped { id, .. } => {
+                self.lost.remove(id);
+            }
+            _ => {
+                let member = event.member()?;
+                if !is_lost(member.state) {
+                    return self.clear_lost(&member.id);
+                }
+                self.mark_lost(member, now);
+            }
+        }
+        None
     }
 
     /// Records that a member is suspected or dead, unless it is lost already.

@@ -176,8 +176,8 @@ fn subscribe(node: &Cluster, exchange: &Addr<Exchange>) -> Result<(), Stopped> {
     node.before_leave(exchange.clone().recipient());
     node.subscribe_pings(exchange.clone().recipient())?.detach();
 
-    // The HashiCorp wire protocol has no typed messages, and its single shared state belongs to the
-    // application.
+    // An empty broadcast announces this node to its peers. It also reveals the HashiCorp wire protocol, which has
+    // no typed messages, and whose single shared state belongs to the application.
     let announcement = Changes { first: 1, changes: Vec::new() };
     let is_untyped = matches!(broadcast_now(node, &announcement), Err(SendError::Untyped(_)));
     if !is_untyped {
@@ -238,6 +238,7 @@ impl Child for Exchange {
 }
 
 impl Exchange {
+    /// Does the periodic work: cleans up, publishes the metrics, advances the startup, and pulls what is missing.
     fn tick(&mut self, ctx: &mut Context<Self>) {
         let Some(inner) = self.inner.upgrade() else { return };
         self.ticks += 1;
@@ -252,7 +253,8 @@ impl Exchange {
         self.unconfirmed_ticks = if has_unconfirmed { self.unconfirmed_ticks + 1 } else { 0 };
 
         if !self.is_withdrawing {
-            self.withdraw_stopped(0, ctx);
+            let first_number = 0;
+            self.withdraw_stopped(first_number, ctx);
         }
         if self.ticks.is_multiple_of(FORGET_TICKS) {
             inner.write().forget_unused(now());
@@ -268,15 +270,7 @@ impl Exchange {
             metrics.budget = max_bytes as u64;
         });
 
-        // A node without peers has no entries to wait for, unless it is still trying to join.
-        let has_startup_timed_out = self.ticks >= STARTUP_TICKS;
-        let is_done_joining = || self.ticks > 1 && node.join_state().is_ready();
-        if is_alone && (has_startup_timed_out || is_done_joining()) {
-            self.mark_complete();
-        }
-        if has_startup_timed_out {
-            set_flag(&inner.has_started_up);
-        }
+        self.advance_startup(&inner, &node, is_alone);
 
         if let Some(member) = self.returned_member.take() {
             self.pull_claims(&member.id, Some(member.lost_since), ctx);
@@ -292,12 +286,27 @@ impl Exchange {
         ctx.run_later(TICK_INTERVAL, Self::tick);
     }
 
+    /// Completes the registry of a node that is alone, and lets `Services::start` return after [`STARTUP_TICKS`]
+    /// even if the registry is not complete.
+    fn advance_startup(&self, inner: &Inner, node: &Cluster, is_alone: bool) {
+        // A node without peers has no entries to wait for, unless it is still trying to join.
+        let has_startup_timed_out = self.ticks >= STARTUP_TICKS;
+        let is_done_joining = || self.ticks > 1 && node.join_state().is_ready();
+        if is_alone && (has_startup_timed_out || is_done_joining()) {
+            self.mark_complete();
+        }
+        if has_startup_timed_out {
+            set_flag(&inner.has_started_up);
+        }
+    }
+
     /// Pulls all registry entries from a peer if this node has regained contact with the cluster, because it
     /// missed all broadcasts while it was disconnected.
     fn catch_up(&mut self, inner: &Inner, ctx: &mut Context<Self>) {
         if self.is_pulling {
             return;
         }
+        // No request is in flight, so any earlier attempt is over. A new attempt needs contact with the peers.
         self.is_catching_up = false;
         if inner.is_up_to_date() || !inner.is_in_touch() {
             return;
@@ -313,6 +322,8 @@ impl Exchange {
             finish_catch_up(inner);
             return;
         }
+
+        // Each attempt asks another peer.
         let peer = &peers[self.ticks as usize % peers.len()];
         self.is_catching_up = true;
         self.pull(Some(peer), ctx);
@@ -334,8 +345,8 @@ impl Exchange {
         }
     }
 
-    /// Pulls any missing registry entries from a peer. If given, `newer_peer` is a peer that is known to have
-    /// newer entries than this node.
+    /// Pulls any missing registry entries from a peer, or marks the registry as complete if none are missing. If
+    /// given, `newer_peer` is a peer that is known to have newer entries than this node.
     fn pull(&mut self, newer_peer: Option<&NodeId>, ctx: &mut Context<Self>) {
         if self.is_pulling {
             return;
@@ -364,6 +375,7 @@ impl Exchange {
             return;
         }
 
+        // Members that are known to lack changes take precedence over those that are only unconfirmed.
         let outdated = if incomplete.is_empty() { &unconfirmed } else { &incomplete };
         let Some(peer) = newer_peer.or_else(|| self.choose_peer(&state.id, outdated)).cloned() else {
             return;
@@ -415,6 +427,7 @@ impl Exchange {
                 if !has_more {
                     self.finish_pull(&inner, pull, ctx);
                 } else if has_changed {
+                    // Fetch the next page from the same peer.
                     self.pull(Some(&pull.peer), ctx);
                 } else if was_unconfirmed {
                     // Try another peer without waiting for the next tick.
@@ -464,7 +477,8 @@ fn finish_catch_up(inner: &Inner) {
     inner.is_behind.store(false, Relaxed);
 }
 
-/// Applies the updates in the response to a pull. Returns whether any of them has changed the registry.
+/// Applies the updates in the response to a pull, and confirms the members whose copies are now up to date. Returns
+/// whether any update has changed the registry.
 fn apply_response(inner: &Inner, pull: &PendingPull, response: Missing) -> bool {
     let local_id = inner.read().id.clone();
     inner.change(|registry, events| {
@@ -517,6 +531,7 @@ impl Handler<MemberEvent> for Exchange {
             announce_if_missed(&inner, &member.id);
         }
 
+        // This must be read before the event adds a member to the registry.
         let was_alone = inner.read().registry.member_count() <= 1;
         if let MemberEvent::Joined { member, .. } = &event {
             report_if_reconnected(&inner, member);

@@ -85,6 +85,8 @@ impl Inner {
     }
 
     /// Returns whether this node has contact with its peers and has caught up on any changes that it missed.
+    ///
+    /// If there is no contact, this also sets `is_behind`, which only a completed catch-up clears.
     pub(crate) fn is_up_to_date(&self) -> bool {
         if !self.is_in_touch() {
             self.is_behind.store(true, Relaxed);
@@ -263,6 +265,7 @@ fn register_claim_again(
     let Some(mut actor) = state.local_actors.remove(&old_number) else { return };
     removed.extend(state.change_local(Change::Down(old_number)));
 
+    // The new entry's number is the version of the `Change::Up` below. Its handler must exist before peers see it.
     let new_number = state.registry.version(&state.id) + 1;
     let new_handler = actor.claim.as_ref().map(|claim| (claim.serve)(node, new_number));
     let Some(Ok(new_handler)) = new_handler else {

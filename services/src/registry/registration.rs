@@ -65,6 +65,7 @@ impl Registration {
         needs_majority: bool,
         serve: Arc<ServeClaim>,
     ) -> Result<Self, ServicesError> {
+        // A local predecessor that has just stopped must not make the name look taken.
         inner.withdraw_stopped_claim(&name, &kind);
 
         // `prepare_claim` replaces this priority number.
@@ -98,6 +99,7 @@ impl Registration {
             actor.claim = Some(prepare_claim(inner, &state, &mut record, needs_majority, serve)?);
         }
 
+        // The registration number is the version of the `Change::Up` below.
         let number = state.registry.version(&state.id) + 1;
         actor.handler = serve(&node, number)?;
         let registration = actor.registration.clone();

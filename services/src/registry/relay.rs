@@ -40,7 +40,7 @@ struct NameForwarder<M> {
     services: Arc<Inner>,
     timeout: Duration,
     losses: Arc<LossLog>,
-    /// The actor that was chosen for the latest message.
+    /// The actor that was chosen for the latest message. `is_at_limit` reports on the link to this actor.
     latest: Option<Service<M>>,
 }
 

@@ -217,6 +217,7 @@ impl Registry {
         }
     }
 
+    /// Adds an entry to the copy of `node`, unless the entry is a duplicate, is invalid or does not fit.
     fn add(&mut self, node: &NodeId, number: u64, mut record: Record, events: &mut Vec<Event>) {
         let Some(copy) = self.nodes.get_mut(node) else { return };
         let size = Size::of(&record);
@@ -351,6 +352,7 @@ impl Registry {
     /// Lets a hidden claim compete for its name again.
     fn list_hidden_claim(&mut self, claim: &Arc<Entry>, events: &mut Vec<Event>) {
         self.unhide(claim);
+        // The claim may have ended when it was hidden, and an ended entry cannot become live again.
         let claim = self.recreate(claim);
         self.list(claim, events);
     }
@@ -380,7 +382,8 @@ impl Registry {
     }
 }
 
-/// Returns the rank of a claim, which is the same on all nodes. The lowest rank wins.
+/// Returns the rank of a claim, which is the same on all nodes. The lowest priority number wins, and the node and
+/// the registration number break ties.
 fn rank(entry: &Entry) -> (u64, &NodeId, u64) {
     let priority = if let Role::Claim(priority) = entry.record.role { priority } else { u64::MAX };
     (priority, &entry.node, entry.number)

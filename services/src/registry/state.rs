@@ -88,6 +88,7 @@ impl LocalActor {
 
 impl Drop for LocalActor {
     fn drop(&mut self) {
+        // This has no effect if a reason has been recorded already.
         self.registration.end(Ended::Unknown);
 
         // An actor that has lost its claim must not handle its queued messages while its successor runs.
@@ -242,6 +243,7 @@ impl State {
     pub(crate) fn settle(&mut self) -> Vec<LocalActor> {
         let showed_all_members = self.registry.shows_all_members();
         let (changed_reachability, removed) = self.change(Registry::settle);
+        // Claims are refused until the entries of all members are visible, so the standbys can try again now.
         if !showed_all_members && self.registry.shows_all_members() {
             self.wake_all_standbys();
         }
@@ -328,6 +330,7 @@ impl State {
         }
 
         let (Event::Up(entry) | Event::Down(entry, _)) = event;
+        // Besides the hubs of topics, the library's own entries have the role `Hub`. Their KIND tells them apart.
         match entry.record.role {
             Role::Hub if entry.kind() == STANDBY => {
                 // The label of a standby is the KIND that it waits to claim.

@@ -190,6 +190,7 @@ impl WatchQueue {
         let max_events = match &state.snapshot {
             SnapshotProgress::Needed => return,
             SnapshotProgress::Partial { last, .. } if is_after(entry, last) => return,
+            // No event is delivered during a snapshot, and an overflow restarts it, so the limit grows with it.
             SnapshotProgress::Partial { len, .. } => MAX_PENDING + len,
             SnapshotProgress::Complete => MAX_PENDING,
         };

@@ -52,6 +52,7 @@ fn broadcast_page(inner: &Inner) -> bool {
 
     // If the changes have been evicted from the log, the broadcast is empty and carries only the next version.
     let (first, changes) = state.registry.local_changes(&state.id, state.first_unsent_version);
+    // A mere announcement does not count, because `announce_if_missed` looks for missed changes.
     if state.has_unsent_changes() {
         state.last_broadcast = Some(now());
     }
@@ -71,10 +72,13 @@ fn broadcast_page(inner: &Inner) -> bool {
 /// member pulls from only one peer, which may have missed the same change.
 pub(super) fn announce_if_missed(inner: &Inner, member: &NodeId) {
     let mut state = inner.write();
-    // `None`, which means never, is less than any time.
-    let may_have_missed = state.last_broadcast > state.reachability.last_response(member);
+    let last_response = state.reachability.last_response(member);
+    let may_have_missed = state
+        .last_broadcast
+        .is_some_and(|broadcast| last_response.is_none_or(|response| response < broadcast));
     if may_have_missed {
         state.must_announce = true;
+        // This releases the lock, and wakes the broadcast task.
         inner.finish_change(state, Vec::new());
     }
 }

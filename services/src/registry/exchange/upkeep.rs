@@ -25,6 +25,7 @@ impl Exchange {
     pub(super) fn settle(&mut self, ctx: &mut Context<Self>) {
         let Some(inner) = self.inner.upgrade() else { return };
         let has_more_claims = inner.end_claims_without_quorum();
+        // A slice that is already scheduled calls this method again.
         if self.is_settling {
             return;
         }

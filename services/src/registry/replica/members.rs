@@ -43,7 +43,8 @@ impl Boundary {
     }
 
     /// Moves by one slice towards `target`, which is `ALL` or `NONE`. Returns the entries that have changed sides, in
-    /// ascending order.
+    /// ascending order. After a full slice, the boundary stops next to that slice. A shorter slice was the last, so
+    /// the boundary then jumps to `target`.
     fn move_towards(&mut self, target: Self, entries: &BTreeMap<u64, Arc<Entry>>) -> Vec<Arc<Entry>> {
         if target == Self::ALL { self.grow(entries) } else { self.shrink(entries) }
     }
@@ -104,6 +105,7 @@ impl Registry {
             if let Some(copy) = self.nodes.get_mut(instance) {
                 copy.is_replaced = true;
             }
+            // This discards the copy, even if the instance was gone already.
             self.update_listing(instance, events);
         }
     }
@@ -160,7 +162,8 @@ impl Registry {
         self.set_unreachable(&node, is_unreachable)
     }
 
-    /// Lists the next slice of a node's entries if the node is present, and unlists it otherwise.
+    /// Lists the next slice of a node's entries if the node is present, and unlists it otherwise. If entries remain,
+    /// the node becomes unsettled. The copy of a replaced instance is discarded after its last slice.
     fn update_listing(&mut self, node: &NodeId, events: &mut Vec<Event>) {
         let Some(copy) = self.nodes.get_mut(node) else { return };
         let is_present = copy.is_present;

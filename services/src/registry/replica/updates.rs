@@ -8,6 +8,9 @@
 //! - **Pages** of a snapshot of all current entries, if the change log does not reach back far enough. Each
 //!   page is at least as new as the version sent with the first page. The changes since that version follow
 //!   the pages, and are skipped if a page already included them.
+//!
+//! A copy is *confirmed* once it is known to be up to date, after its node has joined or rejoined. Until then, its
+//! *claims*, the entries that own their names exclusively, may be stale.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -111,6 +114,7 @@ impl Registry {
         events: &mut Vec<Event>,
     ) -> bool {
         let max_non_member_bytes = self.max_bytes / NON_MEMBER_DIVISOR;
+        // Without room for a copy, a pull would be pointless too.
         let Some(copy) = self.copy_of(node) else { return true };
         let last = first.saturating_add(changes.len() as u64).saturating_sub(1);
         copy.announced_version = copy.announced_version.max(last);
@@ -127,7 +131,8 @@ impl Registry {
         // The claims of an unconfirmed copy replace no other claims. Keep the copy unconfirmed until the last change
         // is applied, because a later change may end a claim that an earlier change adds.
         let already_applied = (next_version - first) as usize;
-        if changes.len() > already_applied + 1 {
+        let has_several_new_changes = changes.len() > already_applied + 1;
+        if has_several_new_changes {
             copy.is_confirmed = false;
         }
         for change in changes.into_iter().skip(already_applied) {
@@ -209,6 +214,7 @@ impl Registry {
             entries.retain(|(number, _)| *number < last_ended);
         }
 
+        // Freeing a long log takes time, so it goes into the garbage, wrapped in an otherwise empty copy.
         self.garbage.push(NodeEntries { log: old_log, ..NodeEntries::default() });
         for number in ended {
             self.remove(node, number, events);
@@ -374,7 +380,8 @@ impl NodeEntries {
         if self.snapshot_cursor.is_some() {
             return false;
         }
-        self.version > peer_version || (self.version == peer_version && peer_cursor.is_some())
+        let peer_needs_more_pages = self.version == peer_version && peer_cursor.is_some();
+        self.version > peer_version || peer_needs_more_pages
     }
 
     /// Returns the next update for a peer's copy that has the given version and snapshot cursor. The update is limited
