@@ -151,6 +151,7 @@ impl<T: Clone> Backlog<T> {
         }
 
         let (_, event) = self.events.pop_front()?;
+        // All readers that still needed the event are overtaken now.
         self.overtaken = readers;
         if self.events.is_empty() {
             self.events.shrink_to(IDLE_CAPACITY);

@@ -182,13 +182,16 @@ impl CatchUpTask {
             next_number = oldest_buffered;
         }
 
+        // A notice follows even an incomplete batch, so that the hub can detect losses among the queued messages.
         let queued = queue_batch(state, node, index, &mut next_number);
         let notice = state.send_notice(node, index, next_number - 1).ok();
 
         let destination = &mut state.destinations[index];
         destination.needs_notice = notice.is_none();
         destination.may_have_lost = notice.is_none();
-        if next_number > state.last_number {
+
+        let has_caught_up = next_number > state.last_number;
+        if has_caught_up {
             destination.catch_up = None;
             return None;
         }
@@ -211,6 +214,7 @@ fn set_starting_point(
     let mut oldest_allowed = 1;
 
     if let Some(hub_age) = hub_age {
+        // The hub's age can only move the start back, to the first message since the hub really opened.
         // The peer measured the age after `requested_at`, so this estimate is never too late. `None` is a time that
         // is too early for the clock to represent.
         let max_age = hub_age.saturating_add(hub_age / DRIFT_DIVISOR);
@@ -257,6 +261,7 @@ fn queue_batch(
         batch_pieces += 1;
         batch_bytes += piece.bytes.len();
 
+        // A batch ends only between two messages.
         if piece.is_last {
             *next_number = piece.number + 1;
             if let Some(catch_up) = &mut destination.catch_up {

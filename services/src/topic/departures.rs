@@ -96,6 +96,7 @@ struct PossibleLoss {
 }
 
 impl Departures {
+    /// Records a leaving node's report, or its revocation. At [`MAX_FINISHED`], the message is ignored.
     pub(super) fn on_finished(&mut self, from: NodeId, finished: Finished, now: Instant) {
         self.reports.retain(|_, report| report.is_valid_at(now));
         match finished {
@@ -115,6 +116,7 @@ impl Departures {
     pub(super) fn on_member(&mut self, transition: &Transition, now: Instant) {
         match transition {
             Transition::Gone(node, reason) => {
+                // A node that has sent a report was leaving, so its death is no sign of a partition.
                 if *reason == Ended::NodeDead && !self.reports.contains_key(node) {
                     self.has_lost_member = true;
                 }

@@ -118,6 +118,7 @@ impl Destination {
             peer: None,
             reachable_in_revision: None,
             catch_up: None,
+            // A hub announces this support with the label of its registry entry.
             supports_retention: hub.record.label.is_some(),
             knows_retention: false,
         }

@@ -252,7 +252,8 @@ impl<M: Send + Sync + 'static> FanOut<M> {
         let new_messages = if event.message.is_some() { 1 } else { 0 };
         state.received += new_messages;
 
-        // A backlog without readers means that all subscribers are idle.
+        // A few idle subscribers with capacity get the event directly. A backlog without readers means that all
+        // subscribers are idle.
         if state.subscriber_count <= MAX_DIRECT && !state.backlog.has_readers() {
             let most_pending =
                 state.idle_subscribers().map(|subscriber| subscriber.pending()).max().unwrap_or(0);
@@ -267,6 +268,8 @@ impl<M: Send + Sync + 'static> FanOut<M> {
             }
         }
 
+        // Otherwise, the event goes through the backlog. The idle subscribers must become readers first, so that
+        // their position is before the event.
         for group in 0..state.groups.len() {
             state.wake_idle(group);
         }
@@ -401,6 +404,7 @@ impl<M: Send + Sync + 'static> FanOut<M> {
             state.pause(subscriber, cursor, max_pending);
         }
         self.finish_change(guard);
+        // Visiting a subscriber is work even if it gets no event.
         Some(deliveries.max(taken))
     }
 

@@ -109,6 +109,7 @@ impl<M: Send + Sync + 'static> Group<M> {
             let members = std::mem::take(&mut self.idle);
             self.ready.push_back((cursor, members));
         }
+        // The task discards the ended subscriptions among the ready subscribers.
         self.ended_count = 0;
         count
     }
@@ -121,7 +122,8 @@ impl<M: Send + Sync + 'static> Group<M> {
     }
 
     /// Called by the task at `place` before each step. Returns the position of the subscribers that the task must
-    /// serve next. If the result is `None`, the task counts as ended.
+    /// serve next. If the result is `None`, the task counts as ended. A call from the group's own thread also shows
+    /// that this thread is not blocked, so it takes the work back from the node's thread.
     pub(super) fn next_cursor(&mut self, place: Place) -> Option<Cursor> {
         if place == Place::GroupThread {
             self.is_responsive = true;
@@ -182,7 +184,8 @@ impl<M: Send + Sync + 'static> Group<M> {
         Some((place, runtime))
     }
 
-    /// Records that a task was dropped before its work was done.
+    /// Records that a task was dropped before its work was done. Without a panic, only the end of its runtime
+    /// causes that.
     pub(super) fn on_task_dropped(&mut self, place: Place) {
         self.set_has_task(place, false);
         let has_runtime_stopped = place == Place::GroupThread && !thread::panicking();

@@ -89,6 +89,7 @@ impl<M: PeerMessage + Sync> Hub<M> {
 
     /// Adds a subscriber, and sends it the retained messages.
     pub(super) fn add_subscriber(&self, recipient: Recipient<TopicEvent<M>>) -> Arc<Subscriber<M>> {
+        // The lock keeps a new message from arriving between the replay and the subscription.
         let state = lock(&self.state);
         for kept in state.kept.messages() {
             match kept.bytes.map(|bytes| from_bytes(bytes)) {
@@ -111,12 +112,13 @@ impl<M: PeerMessage + Sync> Hub<M> {
             None => self.add_publisher(state, &from, &msg),
         };
 
-        // Record the sequence number, and extract the message.
+        // Record the sequence number, and extract the message. `missed` counts the messages that were lost before it.
         let (missed, message) = match msg {
             Publication::Message(_, embedded) => (sequence.record_message(position), Some(embedded.0)),
             Publication::Last { first, .. } => (sequence.record_notice(first, position), None),
             Publication::Piece { index, left, bytes: piece, .. } => {
                 let Some(whole) = sequence.add_piece(position.number, index, left, &piece) else {
+                    // The message is not complete, so there is nothing to pass on.
                     return true;
                 };
                 bytes = whole.len();

@@ -136,6 +136,8 @@ impl Kept {
     pub(super) fn messages(&self) -> Vec<KeptMessage<'_>> {
         let mut messages = Vec::new();
         for (from, publisher) in &self.by_publisher {
+            // A subscriber should get the last `count` messages, but none from before this hub's first message. Any
+            // gap in that range counts as missed.
             let oldest_retained = publisher.next_number.saturating_sub(publisher.notice.count);
             let mut expected = oldest_retained.max(publisher.notice.first);
             for piece in publisher.messages.pieces_from(expected) {

@@ -85,6 +85,7 @@ impl PublishingTimes {
 impl Ages {
     /// Returns when a message was published. The result never decreases from one message to the next.
     fn time_of(&self, position: Position) -> u64 {
+        // A message from before the publisher restarted its numbers comes first, and one from after that comes last.
         match position.epoch.cmp(&self.first.epoch) {
             Ordering::Less => return 0,
             Ordering::Greater => return LATEST_TIME,

@@ -40,6 +40,7 @@ pub(super) struct Publisher {
 }
 
 pub(super) struct PublisherState {
+    /// Tells this publisher's sequence numbers apart from those of an earlier publisher for the same topic.
     epoch: u64,
     /// The sequence number of the most recently published message. The first message has the number 1.
     pub(super) last_number: u64,
@@ -296,7 +297,8 @@ impl Publisher {
         state.destinations[index].catch_up = match discovery {
             // The hub lacks only the retained messages.
             Discovery::Immediate => {
-                state.choose_first_message(index, next_number, 1);
+                let oldest_allowed = 1;
+                state.choose_first_message(index, next_number, oldest_allowed);
                 let first_number = state.destinations[index].first_number;
                 (first_number < next_number).then(|| CatchUpState::starting_at(first_number))
             }
@@ -312,6 +314,7 @@ impl Publisher {
         let destination = &mut state.destinations[index];
         destination.is_present = false;
         if let Some(catch_up) = &mut destination.catch_up {
+            // This tells the waiting `publish` calls that the node is gone.
             catch_up.held_back.clear();
         }
     }
@@ -333,6 +336,7 @@ impl Publisher {
     /// Retains the last `count` messages for later subscribers. Returns whether the hubs must be notified.
     pub(super) fn keep_last(&self, count: usize) -> bool {
         let mut state = self.lock();
+        // Messages that were dropped before retention began must not be reported as missed.
         if state.recent.retained_count() == 0 {
             state.first_retained_number = state.oldest_buffered_number();
         }
@@ -353,6 +357,7 @@ impl Publisher {
         let state = &mut *self.lock();
         let position = Position { epoch: state.epoch, number: state.last_number + 1 };
         let now = Instant::now();
+        // When this node leaves, it reports the time of its last publication to its peers.
         if state.recorded_until.is_none_or(|until| now >= until) {
             state.recorded_until = Some(self.common.record_publication(now));
         }

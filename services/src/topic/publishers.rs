@@ -81,9 +81,10 @@ impl Publishers {
         Some(publisher)
     }
 
-    /// Returns whether this node has a publisher, or knows of a subscriber on any node.
+    /// Returns whether this node has ever had a publisher, or knows of a subscriber on any node.
     pub(super) fn are_topics_used(&self) -> bool {
-        self.last_epoch > 0 || self.topic_hub_count > 0
+        let has_had_publisher = self.last_epoch > 0;
+        has_had_publisher || self.topic_hub_count > 0
     }
 
     /// Returns the nodes whose subscribers to the topic `name` expect a message KIND other than `kind`. Each
@@ -121,6 +122,7 @@ impl Publishers {
         let (Event::Up(hub) | Event::Down(hub, _)) = event;
         for (key, publisher) in with_name(&self.by_topic, &hub.record.name) {
             let (_, kind) = key;
+            // A hub with another KIND gets no messages, but `publish` reports it.
             if *kind != hub.kind() {
                 publisher.lock().other_kinds = self.other_kinds(key);
                 continue;
@@ -208,7 +210,8 @@ impl Publishers {
         self.common.buffered_bytes.load(Relaxed) > MAX_TOTAL_BYTES / 2
     }
 
-    /// Drops the messages of a topic if memory is short. Returns the amount of work, in visits to a topic.
+    /// If memory is short, drops the messages of a topic, and the topic itself if it is unused. Returns the amount of
+    /// work, in visits to a topic.
     pub(super) fn evict_if_memory_is_short(&mut self, key: &TopicKey) -> usize {
         let Some(publisher) = self.by_topic.get(key) else { return 1 };
         if !self.is_memory_short() {

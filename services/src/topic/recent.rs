@@ -141,6 +141,7 @@ impl Recent {
         }
         self.update_total(bytes_before);
 
+        // The node's limit is strict, and may evict the new message too.
         while self.total_bytes.load(Relaxed) > MAX_TOTAL_BYTES && !self.pieces.is_empty() {
             self.evict_oldest();
         }
@@ -307,6 +308,7 @@ impl Recent {
             return self.pieces[earlier_pieces - 1].number + 1;
         }
 
+        // No buffered message is earlier, so only the marks of evicted messages can give a bound.
         let last_earlier_mark = self.marks.iter().rfind(|mark| mark.time < time);
         last_earlier_mark.map_or(1, |mark| mark.number + 1)
     }

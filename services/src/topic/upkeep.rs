@@ -85,6 +85,7 @@ async fn run(inner: Arc<Inner>) {
     loop {
         topics.has_work.notified().await;
 
+        // Each pass handles only the work that exists now, so that new losses cannot delay the later steps.
         let loss_count = lock(&topics.losses).len();
         for handled in 1..=loss_count {
             handle_next_loss(&inner);
@@ -187,8 +188,13 @@ async fn sweep(inner: &Inner) {
         yield_now().await;
     }
 
+    evict_while_memory_is_short(topics, by_last_use.into_values()).await;
+}
+
+/// Drops the messages of the `candidates` in their order, for as long as memory is short.
+async fn evict_while_memory_is_short(topics: &NodeTopics, candidates: impl Iterator<Item = TopicKey>) {
     let mut work_since_yield = 0;
-    for topic in by_last_use.into_values() {
+    for topic in candidates {
         work_since_yield += topics.publishers().evict_if_memory_is_short(&topic);
         if work_since_yield >= SLICE {
             work_since_yield = 0;
@@ -225,6 +231,7 @@ impl LinkObserver for Observer {
 
         for peer in &node.peers() {
             if has_version_5(peer) && incomplete.binary_search(peer.id()).is_err() {
+                // A hub's number is the version of the registry change that created it.
                 let last_hub = inner.read().registry.version(peer.id());
                 let _ = peer.cast(&Finished::Delivered { last_hub, idle: common.idle_time() });
             }
