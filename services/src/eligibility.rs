@@ -78,6 +78,7 @@ impl Default for NodeEligibility {
 }
 
 impl NodeEligibility {
+    /// Returns the node's eligibility, or `Starting` if a hold applies and that is worse.
     fn current(&self, node: &Cluster) -> Eligibility {
         let eligibility = internal::eligibility(node);
         if self.is_held() { eligibility.max(Eligibility::Starting) } else { eligibility }
@@ -94,7 +95,8 @@ impl Extension for NodeEligibility {
     }
 
     fn on_tick(&self, node: &Cluster) {
-        if self.recheck.is_closed() {
+        let has_waiters = !self.recheck.is_closed();
+        if !has_waiters {
             return;
         }
 
@@ -126,7 +128,7 @@ pub(crate) fn changes(inner: &Inner) -> watch::Receiver<()> {
     inner.extensions.get::<NodeEligibility>().recheck.subscribe()
 }
 
-/// Returns the eligibility that a node has published.
+/// Returns the eligibility that a node has published. While the node replaces its mark, the worse mark counts.
 pub(crate) fn of(state: &State, node: &NodeId) -> Eligibility {
     let marks_of_node = marks(state).filter(|mark| mark.node == *node);
     marks_of_node.map(|mark| parse_label(mark.label())).max().unwrap_or(Eligibility::Eligible)
@@ -153,8 +155,8 @@ fn label_of(eligibility: Eligibility) -> Option<&'static str> {
     Some(label)
 }
 
-/// Compares this replica with its `competitors`, which must not include this node. The caller must not hold
-/// the registry's lock.
+/// Updates this node's mark, and compares this replica with its `competitors`, which must not include this node.
+/// The caller must not hold the registry's lock.
 pub(crate) fn standing(inner: &Arc<Inner>, competitors: impl FnOnce(&State) -> Vec<NodeId>) -> Standing {
     let local = update_mark(inner);
     if local == Eligibility::Eligible {

@@ -219,6 +219,7 @@ async fn deliver_events(
         };
 
         let is_delivered = watcher.send(event).await.is_ok();
+        // A failed delivery loses only this event, unless the watcher has stopped.
         if !is_delivered && !watcher.connected() {
             break;
         }
@@ -252,11 +253,13 @@ fn collect_slice(
     // No event is added to the queue while this lock is held.
     let state = inner.read();
     let resume_after = queue.snapshot_cursor();
+    // Without a cursor, the snapshot begins, or must begin again.
     if resume_after.is_none() {
         snapshot.clear();
     }
 
     let slice: Vec<_> = state.registry.matching(pattern, resume_after.as_ref()).take(SLICE).collect();
+    // Hubs are the library's own entries, which watchers do not see.
     let actors = slice.iter().copied().filter(|entry| entry.record.role != Role::Hub);
     snapshot.extend(actors.cloned());
 
