@@ -30,6 +30,11 @@ impl Group {
         self.node.upgrade().filter(Cluster::is_running).ok_or_else(|| "this node has stopped".to_owned())
     }
 
+    /// Fails if the local node has stopped.
+    pub(crate) fn check_node_is_running(&self) -> Result<(), String> {
+        self.node().map(drop)
+    }
+
     /// Returns a handle for sending this group's messages to the named member, which may be this node.
     pub(crate) fn peer(&self, name: &str) -> Result<Peer, String> {
         let node = self.node()?;
@@ -48,7 +53,8 @@ impl Group {
         inquire(&self.peer(name)?, within).await
     }
 
-    /// Requests the voter state from every live member. Members that do not run a voter are omitted.
+    /// Requests the voter state from every live member, and returns each member's name with its response.
+    /// Members that do not run a voter are omitted.
     pub(crate) async fn query_all_voters(&self, within: Duration) -> Vec<(String, Result<State, String>)> {
         let Ok(node) = self.node() else { return Vec::new() };
         let members = node.peers().into_iter().chain([node.loopback()]);

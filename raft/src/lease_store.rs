@@ -30,7 +30,7 @@ pub type RaftLeaseStore = Raft<Rows>;
 #[derive(Default, Serialize, Deserialize)]
 pub struct Rows {
     rows: BTreeMap<String, (u64, Bytes)>,
-    /// The total size of the rows.
+    /// The sum of `row_size` over all rows.
     bytes: u64,
 }
 
@@ -64,6 +64,7 @@ impl StateMachine for Rows {
         let (RowChange::CompareAndSwap(name, ..) | RowChange::Raise(name, _)) = &change;
         let (old_version, old_size) = match self.rows.get(name) {
             Some((version, value)) => (*version, row_size(name, value)),
+            // A row that was never written has version 0, and takes no space.
             None => (0, 0),
         };
 
@@ -122,6 +123,7 @@ impl RaftLeaseStore {
         self.change(RowChange::Raise(name.to_owned(), number)).await
     }
 
+    /// Writes a change. Returns `false` if its version check failed, and an error if the store is full.
     async fn change(&self, change: RowChange) -> Result<bool, LeaseStoreError> {
         let is_changed = self.write(&change, CALL_TIMEOUT).await?;
         is_changed.ok_or_else(|| format!("the lease store is full (max {MAX_BYTES} bytes)").into())

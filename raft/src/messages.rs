@@ -37,7 +37,9 @@ pub(crate) struct Reply {
 pub(crate) enum Failure {
     /// The recipient is not the leader. The call had no effect and can be retried on the leader.
     NotLeader,
+    /// The leader refused the call, which had no effect.
     Refused(String),
+    /// The call may have taken effect, or may still do so.
     Unknown(String),
 }
 
@@ -80,6 +82,7 @@ pub(crate) struct State {
     /// The group's voters and learners, according to the log entry at `membership_index`.
     #[serde(rename = "seats")]
     pub(crate) voters: Vec<VoterEntry>,
+    /// The index of the log entry that holds this voter's latest membership.
     #[serde(rename = "seats_index")]
     pub(crate) membership_index: u64,
     /// A description of the problem that currently affects this voter, such as a failure to save a snapshot,

@@ -12,6 +12,7 @@ use actix_memberlist::{Cluster, WeakCluster};
 /// not know which groups it takes part in.
 static PUBLISHED: Mutex<Vec<(WeakCluster, Weak<MissingVoters>)>> = Mutex::new(Vec::new());
 
+/// Locks `PUBLISHED`, and removes the results that their voters have dropped.
 fn published() -> MutexGuard<'static, Vec<(WeakCluster, Weak<MissingVoters>)>> {
     let mut published = lock(&PUBLISHED);
     published.retain(|(_, missing)| missing.strong_count() > 0);
@@ -62,6 +63,7 @@ impl MissingVoters {
 
     fn add_command(&self, name: &str) -> String {
         let group_option = match self.group.as_str() {
+            // The lease store's group is the CLI's default.
             crate::REGISTER => String::new(),
             group => format!(" --group={}", shell_word(group)),
         };

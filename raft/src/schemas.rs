@@ -55,6 +55,7 @@ impl Schemas {
         ])
     }
 
+    /// Returns the encoded schema of one type, as it is sent to other nodes and stored in a voter's file.
     #[cfg(feature = "voter")]
     pub(crate) fn description(&self, part: Part) -> Bytes {
         Bytes::copy_from_slice(self.0[part as usize].description())
@@ -74,7 +75,7 @@ impl Schemas {
 }
 
 /// A wrapper that gives `T` a message schema without requiring `T` to be a message or `Send`. It is never
-/// sent.
+/// sent. A schema is built by tracing a type's `Deserialize`, so only that implementation forwards to `T`.
 struct Traced<T>(PhantomData<fn() -> T>);
 
 impl<T> Message for Traced<T> {

@@ -1,4 +1,8 @@
 //! Leader discovery, shared by all calls through one handle.
+//!
+//! The leader is cached until a call finds that it has changed. A search then polls all known voters concurrently.
+//! A round of polling ends when one voter reports that it is the leader, or names voters that were not known, which
+//! the next round includes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
@@ -94,13 +98,13 @@ impl Search {
                 return Ok(leader);
             }
 
-            self.group.node()?;
+            self.group.check_node_is_running()?;
             if self.known().names.is_empty() {
                 return Err(format!("no voter of the group {:?} is known", self.group.name));
             }
 
-            let since = *self.known().searching_since.get_or_insert_with(Instant::now);
-            self.poll_voters(since).await;
+            let search_start = *self.known().searching_since.get_or_insert_with(Instant::now);
+            self.poll_voters(search_start).await;
         }
     }
 
@@ -108,11 +112,12 @@ impl Search {
     /// never respond.
     pub(crate) async fn successor(&self, previous: &Leader) {
         let is_replaced = || self.known().leader.as_ref().is_some_and(|leader| !leader.is_same_as(previous));
-        let since = Instant::now();
+        let search_start = Instant::now();
         while !is_replaced() {
             sleep(SLOW_CALL_THRESHOLD).await;
+            // Another task may have found the new leader during the sleep.
             if !is_replaced() {
-                self.poll_voters(since).await;
+                self.poll_voters(search_start).await;
             }
         }
     }
@@ -132,16 +137,18 @@ impl Search {
 
     /// Polls the voters until it finds the leader or learns of a new voter. If another task is already
     /// polling, waits for that task to finish instead.
-    async fn poll_voters(&self, since: Instant) {
+    async fn poll_voters(&self, search_start: Instant) {
         let rounds_before = self.known().rounds;
         let _polling = self.polling.lock().await;
-        if self.known().rounds != rounds_before {
+        let has_other_task_polled = self.known().rounds != rounds_before;
+        if has_other_task_polled {
             return;
         }
 
-        // The first poll that ends has a result for all, so the others are cancelled.
+        // The first poll that ends has stored its finding in `known`, so the other polls are cancelled.
         let names = self.names();
-        let mut polls: FuturesUnordered<_> = names.iter().map(|name| self.poll_voter(name, since)).collect();
+        let mut polls: FuturesUnordered<_> =
+            names.iter().map(|name| self.poll_voter(name, search_start)).collect();
         polls.next().await;
         self.known().rounds += 1;
     }
@@ -151,7 +158,7 @@ impl Search {
     /// - The voter reports that it is the leader.
     /// - The voter names another voter that this node did not know.
     /// - This node stops.
-    async fn poll_voter(&self, name: &str, since: Instant) {
+    async fn poll_voter(&self, name: &str, search_start: Instant) {
         while self.group.node().is_ok() {
             match self.inquire(name).await {
                 Ok((peer, state)) if state.is_leader => {
@@ -169,7 +176,7 @@ impl Search {
                 Err(why) => self.known().set_reason(name, why),
             }
 
-            let backoff = INITIAL_BACKOFF + since.elapsed() / BACKOFF_DIVISOR;
+            let backoff = INITIAL_BACKOFF + search_start.elapsed() / BACKOFF_DIVISOR;
             sleep(backoff.min(MAX_BACKOFF)).await;
         }
     }
@@ -212,6 +219,8 @@ impl Known {
     }
 }
 
+/// Describes a voter whose `is_leader` is false. Such a voter can still have the leader's role, if no quorum has
+/// acknowledged it recently.
 fn why_not_leader(state: &State) -> String {
     match (&state.problem, state.role) {
         (Some(problem), _) => problem.clone(),

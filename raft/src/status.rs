@@ -126,8 +126,9 @@ impl Status {
         let mut voters = Vec::new();
         for (node, response) in responses {
             // An application's configuration may still name former voters, which need not respond.
-            let is_listed = best_state.is_none_or(|state| voter_names(state).any(|voter| voter == node));
-            if response.is_ok() || is_listed {
+            // If no node has responded, any of them may be a voter.
+            let may_be_voter = best_state.is_none_or(|state| voter_names(state).any(|voter| voter == node));
+            if response.is_ok() || may_be_voter {
                 voters.push(VoterStatus::new(node, response, membership));
             }
         }
@@ -153,9 +154,11 @@ async fn inquire_all(group: &Group, names: impl IntoIterator<Item = String>, wit
     join_all(inquiries).await.into_iter().collect()
 }
 
-/// Returns the listed voters that the leader's membership lacks. A voter that has been replaced is not
-/// missing, although applications list it until they are updated. A voter therefore counts only if the group is
-/// smaller than the list, or if the voter runs and waits to be added.
+/// Returns the nodes that an application lists as voters (`initial_voters`), but the leader's membership lacks.
+///
+/// A voter that has been replaced is not missing, although applications list it until they are updated. A node
+/// therefore counts only if the group is smaller than the list, or if the node runs a voter without a log, which is
+/// waiting to be added.
 fn missing_voters(responses: &Responses, leader: &State) -> Vec<String> {
     let members: BTreeSet<_> = leader.voters.iter().map(|voter| &voter.name).collect();
     let has_no_log = |name: &String| matches!(responses.get(name), Some(Ok(state)) if state.group.is_none());
@@ -173,6 +176,8 @@ fn missing_voters(responses: &Responses, leader: &State) -> Vec<String> {
 /// membership.
 fn best_informed(responses: &Responses) -> Option<(&String, &State)> {
     let states = responses.iter().filter_map(|(name, response)| Some((name, response.as_ref().ok()?)));
+    // The criteria, in order: a leader before any other voter (`None`), the later of two leaders, a voter with a
+    // log before one without, and the later membership.
     states.max_by_key(|(_, state)| {
         let term_as_leader = state.is_leader.then_some(state.term);
         let has_log = state.group.is_some();
@@ -188,6 +193,8 @@ fn voter_names(state: &State) -> impl Iterator<Item = &String> {
 }
 
 impl VoterStatus {
+    /// Combines a node's own response with its entry in the group's `membership`, which the best informed voter
+    /// has reported. If they disagree on whether the node belongs to the group, the membership decides.
     fn new(name: &str, response: &Result<State, String>, membership: &[VoterEntry]) -> Self {
         let state = response.as_ref().ok();
         // A node with a new file has a new voter id, so only its name matches the membership.

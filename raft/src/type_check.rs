@@ -79,9 +79,12 @@ impl TypeCheck {
         // Boxed, because it is rare and would enlarge the future of every message.
         let descriptions = Box::pin(describe(peer, within)).await.map_err(TypeError::NoAnswer)?;
         let compare = |part: Part| self.schemas.check(part, descriptions.get(part as usize));
+
+        // Cache the results for all types, so that a later check of other types needs no request.
         let compatible_parts = Part::ALL.into_iter().filter(|part| compare(*part).is_ok()).collect();
         *cached = Some(Compatible { instance: peer.id().clone(), parts: compatible_parts });
 
+        // Only the types that the caller needs can make this check fail.
         for &part in parts {
             compare(part).map_err(|difference| incompatible(peer, part, &difference))?;
         }
@@ -96,6 +99,7 @@ impl TypeCheck {
 
     fn entry(&self, name: &str) -> Entry {
         let mut voters = self.voters();
+        // Try `get` first, because `entry` needs an allocated name.
         match voters.get(name) {
             Some(entry) => entry.clone(),
             None => voters.entry(name.to_owned()).or_default().clone(),

@@ -93,7 +93,9 @@ memberlist_protocol::debug_as_display!(VoterError);
 #[derive(Debug)]
 #[must_use = "dropping a voter stops it"]
 pub struct Voter {
+    /// Dropping this sender stops the voter.
     stop: oneshot::Sender<()>,
+    /// Resolves when the voter has stopped and closed its file.
     ended: oneshot::Receiver<()>,
     readiness: ReadinessCheck,
 }
@@ -181,11 +183,11 @@ impl VoterBuilder {
     /// Fails if a setting is invalid, the file cannot be used, the thread cannot be started, or the node has
     /// stopped.
     pub async fn start(self) -> Result<Voter, VoterError> {
-        let (run, started) = supervisor::prepare(self)?;
+        let (run_voter, startup_result) = supervisor::prepare(self)?;
         let thread = std::thread::Builder::new().name("raft-voter".to_owned());
-        let spawned = thread.spawn(|| actix::System::new().block_on(run()));
+        let spawned = thread.spawn(|| actix::System::new().block_on(run_voter()));
         spawned.map_err(|error| VoterError::Thread(error.to_string()))?;
-        started.await
+        startup_result.await
     }
 
     /// Rewrites the voter's file so that it belongs to a new group. The new group keeps the log, and this
@@ -211,6 +213,7 @@ impl VoterBuilder {
         recovered.map_err(|why| self.file_error(why))
     }
 
+    /// Returns the names of the group and the node to which the file must belong.
     fn owner(&self) -> Result<Owner, VoterError> {
         let node = self.group.node().map_err(|_| VoterError::Stopped)?;
         Ok(Owner { group: self.group.name.to_string(), node: node.view().local().name().to_string() })
@@ -271,8 +274,8 @@ impl Timing {
         let millis = |time: Duration| time.as_millis() as u64;
         openraft::Config {
             heartbeat_interval: millis(self.heartbeat),
-            // A follower waits for the maximum (the lease), and then for a random time between the minimum
-            // and the maximum.
+            // openraft uses the maximum as the lease. A follower waits for the lease, and then for a random time
+            // between the minimum and the maximum, so it starts an election after 8 to 10 heartbeat intervals.
             election_timeout_min: millis(3 * self.heartbeat),
             election_timeout_max: millis(self.lease()),
             // A voter that returns from a partition must not depose the leader.

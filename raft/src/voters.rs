@@ -38,10 +38,11 @@ pub struct Voters {
 
 /// An error from a single attempt to send a request to the leader.
 enum AttemptError {
-    /// The call was not executed.
+    /// The call was not executed, and can be retried.
     NotExecuted(String),
     /// The call may have been executed.
     Unknown(String),
+    /// The call was not executed, and a retry would not help.
     Refused(String),
 }
 
@@ -116,6 +117,7 @@ impl Voters {
         let result = self.call(&call, None, within).await;
 
         // A leader that removes itself may be replaced before it responds, even though the change succeeded.
+        // The membership then shows the outcome, unless the same name was removed and added.
         if matches!(result, Err(RaftError::Unknown(_)))
             && let Some(removed) = remove
             && remove != add
@@ -152,6 +154,8 @@ impl Voters {
 
     /// Sends a request to the leader. A failed read is retried. Any other failed request is retried only if
     /// it is known not to have been executed.
+    ///
+    /// `types` is `None` for a membership change, which uses none of the state machine's types.
     pub(crate) async fn call(
         &self,
         call: &Call,
@@ -236,13 +240,15 @@ impl Voters {
                 return Err(AttemptError::Unknown("a new leader was elected before it responded".to_owned()));
             }
         };
+
+        // A failed read is normally retried, but the same answer would fail again.
         if let Call::Read(_) = call
             && let Err(AskError::Reply(why)) = &response
         {
             return Err(AttemptError::Refused(format!("the answer cannot be sent: {why}")));
         }
 
-        if !is_still_leader(leader, &response) {
+        if !is_cached_leader_valid(leader, &response) {
             self.search.invalidate_leader(leader);
             if let Some(types) = types {
                 types.forget(&leader.peer);
@@ -254,7 +260,7 @@ impl Voters {
 }
 
 /// Returns `true` if the cached leader and its list of voters remain valid after this response.
-fn is_still_leader(leader: &Leader, response: &Result<Reply, AskError>) -> bool {
+fn is_cached_leader_valid(leader: &Leader, response: &Result<Reply, AskError>) -> bool {
     match response {
         Ok(Reply { result: Err(Failure::NotLeader), .. }) => false,
         Ok(reply) => reply.membership_index == leader.membership_index,

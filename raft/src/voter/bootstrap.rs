@@ -36,7 +36,8 @@ pub(super) async fn run(session: &Session) {
 
     let group = &*session.group.name;
     let mut has_warned = false;
-    while !session.raft.is_initialized().await.unwrap_or(true) {
+    // The loop also ends on an error, which means that openraft has stopped.
+    while let Ok(false) = session.raft.is_initialized().await {
         let obstacle = try_to_bootstrap(session).await.err();
         if let Some(obstacle @ Obstacle::LostLog { .. }) = &obstacle
             && !has_warned
@@ -72,10 +73,12 @@ enum Obstacle {
     LostLog { witness: String },
 }
 
-/// Checks the three conditions, and writes the first log entry if that is the task of this voter.
+/// Checks that the initial voters are ready. The voter whose name sorts first also checks the rest of the
+/// cluster, and writes the first log entry.
 async fn try_to_bootstrap(session: &Session) -> Result<(), Obstacle> {
-    let voters = initial_voters(session).await.map_err(Obstacle::InitialVoter)?;
-    if session.initial_voters.first() != Some(&session.name) {
+    let voters = ready_initial_voters(session).await.map_err(Obstacle::InitialVoter)?;
+    let writes_first_entry = session.initial_voters.first() == Some(&session.name);
+    if !writes_first_entry {
         return Ok(());
     }
     if let Some(witness) = find_witness(session).await.map_err(Obstacle::Member)? {
@@ -103,17 +106,8 @@ fn publish_obstacle(session: &Session, obstacle: Option<&Obstacle>) {
 
 /// Returns the initial voters, keyed by voter id, if all of them are ready to bootstrap the group. Otherwise,
 /// the error describes what the bootstrap is waiting for.
-async fn initial_voters(session: &Session) -> Result<BTreeMap<u64, Node>, String> {
-    // A sole initial voter has no other voters to ask. Only its node's join state can reveal that the voter
-    // is partitioned from its group.
-    let is_in_its_cluster = match session.group.node()?.join_state() {
-        JoinState::Joined => true,
-        JoinState::Alone { failed, was_joined: false } => failed.is_empty(),
-        _ => false,
-    };
-    if session.initial_voters.len() <= 1 && !is_in_its_cluster {
-        return Err("its node to join the cluster".to_owned());
-    }
+async fn ready_initial_voters(session: &Session) -> Result<BTreeMap<u64, Node>, String> {
+    check_sole_voter_has_joined(session)?;
 
     let inquiries = session.initial_voters.iter().map(|name| async move {
         let response = session.group.inquire(name, session.timing.response_timeout()).await;
@@ -122,7 +116,7 @@ async fn initial_voters(session: &Session) -> Result<BTreeMap<u64, Node>, String
     let responses = join_all(inquiries).await;
     check_no_log_exists(session, &responses)?;
 
-    let group = session.random.number();
+    let group_id = session.random.number();
     let mut voters = BTreeMap::new();
     for (name, response) in responses {
         let state = running_state(response).map_err(|why| not_ready(&name, &why))?;
@@ -131,9 +125,24 @@ async fn initial_voters(session: &Session) -> Result<BTreeMap<u64, Node>, String
             return Err(format!("{name} to list the same voters: it lists {listed}"));
         }
         session.check_commands_of(&name).await.map_err(|why| not_ready(&name, &why))?;
-        voters.insert(state.id, Node { name, group });
+        voters.insert(state.id, Node { name, group: group_id });
     }
     Ok(voters)
+}
+
+/// A sole initial voter has no other voters to ask. Only its node's join state can reveal that the voter is
+/// partitioned from its group.
+fn check_sole_voter_has_joined(session: &Session) -> Result<(), String> {
+    let is_in_its_cluster = match session.group.node()?.join_state() {
+        JoinState::Joined => true,
+        // A node that has never had a peer, and has no seeds to try, is the first node of its cluster.
+        JoinState::Alone { failed, was_joined: false } => failed.is_empty(),
+        _ => false,
+    };
+    if session.initial_voters.len() <= 1 && !is_in_its_cluster {
+        return Err("its node to join the cluster".to_owned());
+    }
+    Ok(())
 }
 
 /// Checks that no cluster member already has a log for this group. All members are queried, because the
@@ -146,6 +155,7 @@ async fn find_witness(session: &Session) -> Result<Option<String>, String> {
     check_no_log_exists(session, &responses)?;
 
     for (name, response) in responses {
+        // A voter that has failed or does not respond may have a log, so the bootstrap waits for it.
         running_state(response).map_err(|why| not_ready(&name, &why))?;
         if has_seen_group(session, &name).await.map_err(|why| not_ready(&name, &why))? {
             return Ok(Some(name));
@@ -157,6 +167,7 @@ async fn find_witness(session: &Session) -> Result<Option<String>, String> {
 async fn has_seen_group(session: &Session, name: &str) -> Result<bool, String> {
     let peer = session.group.peer(name)?;
     match peer.ask(&HasSeenGroup, session.timing.response_timeout()).await {
+        // Voters of 0.1.2 do not handle this message.
         Err(AskError::NotSent(NotSent::Never(Cause::NoHandler))) => Ok(false),
         response => response.map_err(why_no_state),
     }

@@ -1,6 +1,9 @@
 //! Membership changes, which the leader performs when an operator requests one or when a voter rejoins with a
 //! new file.
 //!
+//! A learner receives the log but does not vote. In joint consensus, a decision needs a quorum of the old voters
+//! and a quorum of the new voters.
+//!
 //! ```text
 //! add a learner ── it catches up ──► joint consensus of old and new voters ──► new voters only
 //! ```
@@ -139,14 +142,16 @@ async fn catch_up_learner(session: &Session, id: u64, node: Node, deadline: Inst
     // A learner does not vote, so the change can be retried whatever the outcome of this step.
     let added = session.raft.add_learner(id, node, is_blocking).await.map_err(|_| Failure::NotLeader)?;
 
-    // Reserve some time for the remaining steps, or for returning the refusal.
+    // Reserve a tenth of the time for the remaining steps, or for returning the refusal.
     let start = Instant::now();
     let deadline = deadline - deadline.saturating_duration_since(start) / 10;
+    // A new learner counts as unresponsive until it has acknowledged its first heartbeat.
     let grace_period = 5 * session.timing.response_timeout();
 
+    // Returns `None` if this voter no longer replicates to the learner, which means that it has lost leadership.
     let read_progress = |metrics: &RaftMetrics<Types>| {
         let matched = metrics.replication.as_ref()?.get(&id)?.index();
-        let has_caught_up = matched >= Some(added.log_id.index);
+        let has_caught_up = matched.is_some_and(|index| index >= added.log_id.index);
         Some((has_caught_up, session.is_responsive(metrics, id)))
     };
     loop {
@@ -170,7 +175,8 @@ async fn catch_up_learner(session: &Session, id: u64, node: Node, deadline: Inst
 /// to the new set of voters. Then removes any remaining learners. Fails if this leader has been removed from
 /// the membership.
 async fn finish_interrupted_change(session: &Session) -> Result<(), Failure> {
-    if let [_, .., new_voters] = &current_membership(session).get_joint_config()[..] {
+    // The membership has more than one set of voters only in joint consensus.
+    if let [_old_voters, .., new_voters] = &current_membership(session).get_joint_config()[..] {
         let change = ChangeMembers::ReplaceAllVoters(new_voters.clone());
         commit_change(session, change).await.map_err(|_| Failure::NotLeader)?;
     }
@@ -197,17 +203,18 @@ async fn has_new_file(session: &Session, name: &str, id: u64, timeout: Duration)
 /// Waits until no other voter is rejoining with a new file. A rejoining voter does not count towards the
 /// quorum, so the group would be stuck if this voter left as well.
 pub(super) async fn wait_for_rejoining_voters(session: &Session, deadline: Instant) {
-    let mut last_found = None;
+    let is_still_voter = || current_membership(session).voter_ids().any(|id| id == session.store.id);
+    let mut awaited_voter = None;
     let wait = async {
-        while current_membership(session).voter_ids().any(|id| id == session.store.id) {
+        while is_still_voter() {
             let Some(name) = find_rejoining_voter(session).await else { break };
-            last_found = Some(name);
+            awaited_voter = Some(name);
             sleep(session.timing.heartbeat / 2).await;
         }
     };
 
     let has_timed_out = timeout_at(deadline, wait).await.is_err();
-    if has_timed_out && let Some(voter) = last_found {
+    if has_timed_out && let Some(voter) = awaited_voter {
         let group = &*session.group.name;
         tracing::warn!(group, voter, "leaving while a voter with a new file has not caught up");
     }
@@ -228,9 +235,7 @@ pub(super) async fn maintain_membership(session: &Session) -> ! {
     let mut last_refusal = None;
     loop {
         sleep(session.timing.lease()).await;
-        session.metrics(|metrics| {
-            session.reversions.retain(metrics.vote, metrics.membership_config.membership());
-        });
+        forget_former_followers(session);
 
         let Ok(changing) = session.changing.try_lock() else { continue };
         if !session.raft.is_leader() {
@@ -238,12 +243,22 @@ pub(super) async fn maintain_membership(session: &Session) -> ! {
         }
         let deadline = Instant::now() + session.timing.response_timeout();
         let _ = timeout_at(deadline, finish_interrupted_change(session)).await;
-        drop(changing);
 
+        // Adding a voter calls `change`, which takes the lock itself.
+        drop(changing);
         add_voters_with_new_files(session, &mut last_refusal).await;
     }
 }
 
+/// Discards the recorded acknowledgements of followers from earlier terms, and of removed voters.
+fn forget_former_followers(session: &Session) {
+    session.metrics(|metrics| {
+        session.reversions.retain(metrics.vote, metrics.membership_config.membership());
+    });
+}
+
+/// Re-adds each voter that has restarted with a new file, and therefore no longer responds under its old id.
+///
 /// Logs a refusal only if it differs from `last_refusal`, because each round of maintenance tries again.
 async fn add_voters_with_new_files(session: &Session, last_refusal: &mut Option<String>) {
     let group = &*session.group.name;

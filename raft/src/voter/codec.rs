@@ -50,7 +50,9 @@ type Loaded = Result<Box<dyn State>, String>;
 /// an instance of the state machine.
 #[derive(Clone, Copy)]
 pub(crate) struct Codec {
+    /// Creates the default state.
     pub(super) initial: fn() -> Box<dyn State>,
+    /// Decodes a state that `State::save` has encoded.
     pub(super) load: fn(&[u8]) -> Loaded,
     /// Checks that the bytes decode as a command.
     pub(super) check_command: fn(&[u8]) -> Result<(), String>,

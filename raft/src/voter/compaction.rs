@@ -47,7 +47,8 @@ pub(super) async fn compact(
         }
         let _ = raft.trigger().purge_log(last_to_purge).await;
 
-        // openraft postpones the purge for a lagging follower, which may only double the size of the log.
+        // openraft postpones the purge while a lagging follower needs the entries. Once the log has reached twice
+        // the limit, stop replicating them, so that the follower gets a snapshot and the purge can proceed.
         if let Some(last_in_snapshot) = last_in_snapshot
             && log.excess(limit.saturating_mul(2)).is_some()
         {

@@ -54,8 +54,10 @@ pub(super) struct Owner {
 
 /// The contents of a voter's file.
 pub(super) struct Contents {
+    /// The voter id.
     pub(super) id: u64,
     pub(super) vote: Option<Vote>,
+    /// The last entry that has been removed from the start of the log.
     pub(super) purged: Option<LogId>,
     pub(super) entries: Vec<Entry>,
     pub(super) snapshot: Option<types::Snapshot>,
@@ -99,7 +101,7 @@ impl Disk {
         let (database, contents) = opened.await?;
 
         let (sender, requests) = mpsc::unbounded_channel();
-        Types::spawn(write_all(Arc::new(database), requests));
+        Types::spawn(write_until_closed(Arc::new(database), requests));
         Ok((Self(sender), contents))
     }
 
@@ -148,31 +150,48 @@ pub(super) async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.map_err(|error| format!("is damaged: {error}"))?
 }
 
-/// Commits all waiting writes in one transaction, again and again, until the file is closed.
-async fn write_all(database: Arc<Database>, mut requests: mpsc::UnboundedReceiver<DiskRequest>) {
-    let mut batch = Vec::new();
-    let mut result = Ok(());
-    let mut close_request = None;
-    while close_request.is_none() && requests.recv_many(&mut batch, usize::MAX).await > 0 {
-        let mut writes = Vec::new();
-        let mut waiters = Vec::new();
-        for request in batch.drain(..) {
+/// The requests that were waiting in the queue at the same time.
+#[derive(Default)]
+struct Batch {
+    writes: Vec<Write>,
+    /// The callback of each write.
+    waiters: Vec<IOFlushed<Types>>,
+    close_request: Option<IOFlushed<Types>>,
+}
+
+impl Batch {
+    fn of(requests: impl Iterator<Item = DiskRequest>) -> Self {
+        let mut batch = Self::default();
+        for request in requests {
             match request {
                 DiskRequest::Write(write, done) => {
-                    writes.push(write);
-                    waiters.push(done);
+                    batch.writes.push(write);
+                    batch.waiters.push(done);
                 }
-                DiskRequest::Close(done) => close_request = Some(done),
+                DiskRequest::Close(done) => batch.close_request = Some(done),
             }
         }
+        batch
+    }
+}
 
-        // Nothing is written after a failure, because the log would have a gap.
-        if result.is_ok() && !writes.is_empty() {
+/// Commits each batch of waiting writes in one transaction, until the file is closed.
+async fn write_until_closed(database: Arc<Database>, mut requests: mpsc::UnboundedReceiver<DiskRequest>) {
+    let mut received = Vec::new();
+    let mut last_commit = Ok(());
+    let mut close_request = None;
+    while close_request.is_none() && requests.recv_many(&mut received, usize::MAX).await > 0 {
+        let batch = Batch::of(received.drain(..));
+        let writes = batch.writes;
+        close_request = batch.close_request;
+
+        // After a failure, all later writes fail with the same error, because the log would have a gap.
+        if last_commit.is_ok() && !writes.is_empty() {
             let database = database.clone();
-            result = blocking(move || commit(&database, &writes)).await;
+            last_commit = blocking(move || commit(&database, &writes)).await;
         }
-        for done in waiters {
-            let outcome = result.clone().map_err(|why| io::Error::other(format!("its file {why}")));
+        for done in batch.waiters {
+            let outcome = last_commit.clone().map_err(|why| io::Error::other(format!("its file {why}")));
             done.io_completed(outcome);
         }
     }
@@ -201,6 +220,7 @@ fn write_transaction(database: &Database, writes: &[Write]) -> Result<(), Failur
         tables.write(write)?;
     }
 
+    // The tables borrow the transaction.
     drop(tables);
     Ok(transaction.commit()?)
 }
@@ -259,7 +279,7 @@ impl Tables<'_> {
     }
 }
 
-/// Reads the file, and checks that it belongs to `owner`.
+/// Reads the file, and checks that it belongs to `owner`. A new file first gets that owner and a random voter id.
 pub(super) fn load(database: &Database, owner: Owner, random: &Random) -> Result<Contents, String> {
     let unreadable = |error: Failure| format!("is damaged or is not a voter file: {error}");
     if is_new(database).map_err(unreadable)? {

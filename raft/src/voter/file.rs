@@ -43,6 +43,7 @@ pub(super) fn verified(mut database: Database) -> Result<Database, DatabaseError
 /// a partial file.
 fn create(path: &Path) -> io::Result<()> {
     let path = std::path::absolute(path)?;
+    // The directories from the file's parent up to the root.
     let directories: Vec<_> = path.ancestors().skip(1).collect();
     let new_directories = directories.iter().take_while(|directory| !directory.exists()).count();
     let parent = directories.first().ok_or(io::ErrorKind::InvalidInput)?;
@@ -60,7 +61,8 @@ fn create(path: &Path) -> io::Result<()> {
     drop(database);
     fs::rename(&temporary_path, &path)?;
 
-    // Flush each directory that has gained an entry. Windows cannot open a directory.
+    // Flush each directory that has gained an entry: the new directories, and the first one that already existed.
+    // Windows cannot open a directory.
     if cfg!(unix) {
         for directory in directories.iter().take(new_directories + 1) {
             File::open(directory)?.sync_all()?;

@@ -1,5 +1,8 @@
 //! Passes a leader's requests to openraft, and corrects when they are acknowledged. The pinned version of
 //! openraft acknowledges some snapshots too early, and heartbeats too late. openraft 0.10.2 fixes both.
+//!
+//! In openraft, a `Vote` is a term together with the voter that leads or stands for election in that term. Each
+//! request carries the vote of its leader.
 
 use std::time::Duration;
 
@@ -31,6 +34,8 @@ pub(super) async fn heartbeat(session: &Session, request: AppendEntriesRequest<T
     let vote = request.vote;
     let previous = request.prev_log_id;
     let is_empty = request.entries.is_empty();
+
+    // If `is_following` returns `false`, its branch is disabled, and openraft's response is awaited.
     tokio::select! {
         // openraft must receive the heartbeat first, because the heartbeat resets the election timer.
         biased;
@@ -66,6 +71,7 @@ pub(super) async fn install(session: &Session, vote: Vote, snapshot: Snapshot) -
     let response = session.raft.install_full_snapshot(vote, snapshot).await;
     let local_vote = response.map_err(|error| error.to_string())?.vote;
     if local_vote != vote {
+        // This voter does not follow the sender, and has rejected the snapshot.
         return Ok(local_vote);
     }
 

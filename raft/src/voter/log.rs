@@ -28,12 +28,13 @@ pub struct Log {
 
 struct Memory {
     vote: Option<Vote>,
+    /// The last entry that has been removed from the start of the log, because a snapshot covers it.
     purged: Option<LogId>,
     entries: BTreeMap<u64, Entry>,
     /// Total size of the entries, in bytes.
     size: usize,
     /// Entries below this index must be purged, even if they are still being replicated to a follower.
-    overdue: u64,
+    overdue_below: u64,
 }
 
 fn size(entry: &Entry) -> usize {
@@ -58,7 +59,7 @@ impl Memory {
         self.size = self.entries.values().map(size).sum();
     }
 
-    /// Returns the entries in `range`. A reversed range is empty.
+    /// Returns the entries in `range`. A reversed range is empty, whereas `BTreeMap::range` would panic.
     fn range(&self, range: impl RangeBounds<u64>) -> impl Iterator<Item = &Entry> {
         let from = self.entries.range((range.start_bound().cloned(), Bound::Unbounded));
         from.take_while(move |(index, _)| range.contains(index)).map(|(_, entry)| entry)
@@ -67,7 +68,7 @@ impl Memory {
 
 impl Log {
     pub(super) fn new(disk: Disk, vote: Option<Vote>, purged: Option<LogId>, entries: Vec<Entry>) -> Self {
-        let mut memory = Memory { vote, purged, entries: BTreeMap::new(), size: 0, overdue: 0 };
+        let mut memory = Memory { vote, purged, entries: BTreeMap::new(), size: 0, overdue_below: 0 };
         memory.append(entries);
         Self { memory: Arc::new(Mutex::new(memory)), disk }
     }
@@ -89,11 +90,11 @@ impl Log {
     /// Marks the log entries up to and including index `last` as overdue for purging. Overdue entries are not
     /// replicated, so a follower that still needs them receives a snapshot instead.
     pub(super) fn set_overdue(&self, last: u64) {
-        self.memory().overdue = last + 1;
+        self.memory().overdue_below = last + 1;
     }
 
     pub(super) fn is_overdue(&self, index: u64) -> bool {
-        index < self.memory().overdue
+        index < self.memory().overdue_below
     }
 
     /// Returns the index of the last entry that must be purged to shrink the log to half of `limit` bytes, or
@@ -155,6 +156,7 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        // The disk comes first, because `has` relies on the vote in memory being durable.
         self.disk.write(Write::Vote(*vote)).await?;
         self.memory().vote = Some(*vote);
         Ok(())

@@ -1,4 +1,7 @@
 //! A voter's in-memory state machine. After a restart, the last snapshot is loaded and the log is replayed.
+//!
+//! A snapshot is taken in two steps. The state is encoded when openraft asks for a `SnapshotBuilder`, and the builder
+//! later writes the result to disk. If the encoding fails, the voter can therefore decline to create the builder.
 
 use std::io;
 use std::sync::Arc;
@@ -116,12 +119,13 @@ impl Machine {
 
     /// Encodes the state as a snapshot, and verifies that the snapshot can be decoded. The log entries that
     /// the snapshot covers will be purged, so an unreadable snapshot would lose them.
-    async fn save(&self) -> Result<Snapshot, String> {
+    async fn encode_snapshot(&self) -> Result<Snapshot, String> {
         let applied = self.applied.clone().lock_owned().await;
         let load = self.codec.load;
-        let save = move || {
+        let encode = move || {
             let meta = applied.meta.clone();
             let state = applied.state.save()?;
+            // Release the lock, so that the verification does not delay commands and queries.
             drop(applied);
 
             if state.len() > MAX_SNAPSHOT {
@@ -130,7 +134,7 @@ impl Machine {
             load(&state)?;
             Ok(Snapshot { meta, snapshot: state })
         };
-        spawn_blocking(save).await.map_err(|error| error.to_string())?
+        spawn_blocking(encode).await.map_err(|error| error.to_string())?
     }
 
     /// Writes a snapshot to disk unless a newer snapshot exists, and returns the newer of the two.
@@ -179,18 +183,18 @@ impl RaftStateMachine<Types> for Machine {
         }
 
         let builder = self.get_snapshot_builder().await;
-        *self.save_failure() = match &builder.saved {
+        *self.save_failure() = match &builder.encoded {
             Ok(_) => None,
             Err(reason) => Some(SaveFailure { time: Instant::now(), reason: reason.clone() }),
         };
 
         // A builder error would stop all voters at the same entry. Without a snapshot, they can continue with
         // a growing log.
-        (is_needed || builder.saved.is_ok()).then_some(builder)
+        (is_needed || builder.encoded.is_ok()).then_some(builder)
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        SnapshotBuilder { saved: self.save().await, machine: self.clone() }
+        SnapshotBuilder { encoded: self.encode_snapshot().await, machine: self.clone() }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Bytes) -> io::Result<()> {
@@ -211,7 +215,7 @@ impl RaftStateMachine<Types> for Machine {
 
 /// A builder that holds an encoded snapshot of the state machine until the snapshot is written to disk.
 pub struct SnapshotBuilder {
-    saved: Result<Snapshot, String>,
+    encoded: Result<Snapshot, String>,
     machine: Machine,
 }
 
@@ -219,7 +223,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     type SnapshotData = Bytes;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let snapshot = self.saved.clone().map_err(io::Error::other)?;
+        let snapshot = self.encoded.clone().map_err(io::Error::other)?;
         self.machine.write_if_newer(snapshot).await
     }
 }

@@ -1,5 +1,9 @@
 //! openraft's network layer, implemented on the cluster's links. Each message resolves the voter by name, so
 //! a voter may restart at a different address.
+//!
+//! This layer also hides three things from openraft, by reporting the voter as unreachable: a voter with
+//! incompatible types, a follower that has lost entries which it had acknowledged (a reversion), and a follower that
+//! lags so far behind that it delays log compaction.
 
 use std::collections::VecDeque;
 use std::future::ready;
@@ -69,7 +73,9 @@ pub(super) struct Client {
     log: Log,
     peer_types: Arc<PeerTypes>,
     reversions: Arc<Reversions>,
+    /// The id of the target voter.
     id: u64,
+    /// The name of the target voter's node.
     name: String,
     is_for_heartbeats: bool,
 }
@@ -95,6 +101,7 @@ impl Client {
         Ok(peer)
     }
 
+    /// Sends a request to the target voter. Every failure is reported as `Unreachable`.
     async fn ask<T, M: PeerMessage<Result = Result<T, String>>>(
         &self,
         message: M,
@@ -115,6 +122,7 @@ impl Client {
         }
     }
 
+    /// Sends entries or a heartbeat, and records what the follower acknowledges, in order to detect a reversion.
     async fn append(
         &self,
         request: &AppendEntriesRequest<Types>,
@@ -130,8 +138,8 @@ impl Client {
         let appended = if self.is_for_heartbeats {
             self.ask(Heartbeat(append), option.hard_ttl()).await?
         } else if self.log.is_overdue(request.prev_log_id.next_index()) {
-            // openraft does not purge entries while they are in flight. After an error, it sends a snapshot
-            // instead.
+            // These entries should have been purged, but openraft keeps them while they are in flight. After an
+            // error, it purges them and sends a snapshot instead.
             return Err(self.unreachable("follower is too far behind").into());
         } else {
             self.ask(append, APPEND_TIMEOUT.max(option.hard_ttl())).await?
@@ -160,6 +168,7 @@ impl Client {
         option: RPCOption,
     ) -> Rpc<StreamAppendResult<Types>> {
         let response = self.append(&request, &option).await?;
+        // A conflict refers to the preceding entry, so it is invalid for a request that starts the log.
         if response.is_conflict() && request.prev_log_id.is_none() {
             return Err(self.unreachable("follower reported a conflict before the first entry").into());
         }
@@ -202,9 +211,10 @@ impl InFlight {
     fn complete(&self, response: &Rpc<StreamAppendResult<Types>>) -> bool {
         let mut requests = self.requests();
         let Some(completed_end) = requests.pop_front() else { return true };
-        let is_repeated = requests.front().is_some_and(|next_end| *next_end <= completed_end);
+        // An end of `None` stands for an empty log, and precedes every entry.
+        let next_adds_no_entry = requests.front().is_some_and(|next_end| *next_end <= completed_end);
         let is_success = matches!(response, Ok(Ok(_)));
-        !(is_success && is_repeated)
+        !(is_success && next_adds_no_entry)
     }
 }
 
@@ -279,7 +289,8 @@ impl RaftNetworkV2<Types> for Client {
         };
 
         let follower_vote = Vote::from(response.map_err(|why| self.unreachable(why))?);
-        if follower_vote == vote {
+        let has_accepted_snapshot = follower_vote == vote;
+        if has_accepted_snapshot {
             self.reversions.acknowledge(self.id, vote, last);
         }
         Ok(SnapshotResponse::new(follower_vote))

@@ -43,6 +43,8 @@ impl TaskPanics {
 pub(super) fn reporting<T>(task: impl Future<Output = T>) -> impl Future<Output = T> {
     let panics = SESSION.try_with(Clone::clone).unwrap_or_default();
     let task = Box::pin(task);
+
+    // The new task inherits the recorder, so that the tasks which it spawns report to it too.
     SESSION.scope(panics.clone(), async move {
         AssertUnwindSafe(task).catch_unwind().await.unwrap_or_else(|panic| {
             panics.record(&*panic);

@@ -20,6 +20,7 @@ pub(super) struct PeerTypes {
     /// Blocked messages are retried, and each blocked retry updates the timestamp. An old timestamp therefore
     /// means that the mismatch has been resolved.
     refusals: Mutex<BTreeMap<String, Instant>>,
+    /// How long a mismatch is remembered after it last blocked a message.
     retention: Duration,
 }
 
@@ -29,7 +30,7 @@ impl PeerTypes {
     }
 
     /// Checks that the voter on `peer` and this node have compatible definitions of the state machine type
-    /// `part`.
+    /// `part`. A mismatch is recorded for [`problem`](Self::problem), and logged if it is new.
     pub(super) async fn require(&self, peer: &Peer, part: Part, within: Duration) -> Result<(), TypeError> {
         let checked = self.check.require(peer, &[part], within).await;
         if let Err(TypeError::Incompatible(why)) = &checked {
@@ -45,6 +46,7 @@ impl PeerTypes {
         checked
     }
 
+    /// Discards the cached check of a voter, so that the next message checks its types again.
     pub(super) fn forget(&self, peer: &Peer) {
         self.check.forget(peer);
     }
@@ -54,6 +56,7 @@ impl PeerTypes {
         self.refusals().keys().next().cloned()
     }
 
+    /// Locks the mismatches, and removes those that have expired.
     fn refusals(&self) -> MutexGuard<'_, BTreeMap<String, Instant>> {
         let mut refusals = lock(&self.refusals);
         refusals.retain(|_, last| last.elapsed() < self.retention);

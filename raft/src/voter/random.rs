@@ -13,7 +13,8 @@ tokio::task_local! {
     static CURRENT: Random;
 }
 
-/// The thread's random generator. Only a simulation replaces it, so that the test's seed determines the values.
+/// A source of random numbers. Normally it holds `None`, and uses the thread's generator. In a simulation it holds
+/// a seeded generator, so that the test's seed determines the values.
 #[derive(Clone, Default)]
 pub(super) struct Random(Option<Arc<Mutex<Xoshiro256PlusPlus>>>);
 
@@ -23,7 +24,7 @@ impl Random {
         Self(simulated.map(|rng| Arc::new(Mutex::new(rng))))
     }
 
-    /// Returns the source of the surrounding [`scope`](Self::scope), if there is one.
+    /// Returns the source of the surrounding [`scope`](Self::scope), or else the thread's generator.
     pub(super) fn current() -> Self {
         CURRENT.try_with(Clone::clone).unwrap_or_default()
     }

@@ -9,8 +9,9 @@ use super::session::Session;
 use crate::status::{Role, Status, VoterStatus};
 
 /// Sets `is_ready` once the voter has caught up. Never returns.
-pub(super) async fn watch(session: &Session, is_ready: &AtomicBool) -> String {
-    // The first index that a leader reported. The leader's current index may always be ahead under load.
+pub(super) async fn watch(session: &Session, is_ready: &AtomicBool) -> ! {
+    // The voter must reach the first applied index that a leader reports. A moving target would not do, because
+    // under load the leader may always be ahead.
     let mut target = None;
     while !is_ready.load(Relaxed) {
         sleep(session.timing.lease()).await;
@@ -22,8 +23,11 @@ pub(super) async fn watch(session: &Session, is_ready: &AtomicBool) -> String {
 
         target = target.or(applied_index(leader));
         let has_caught_up = match local.role {
-            Role::Leader | Role::Follower => target.is_some() && applied_index(local) >= target,
-            // The group does not list this name, so it does not depend on this node.
+            Role::Leader | Role::Follower => {
+                applied_index(local).zip(target).is_some_and(|(applied, target)| applied >= target)
+            }
+            // A spare has a lag only if the membership lists its name, which means that it is rejoining with a new
+            // file. Otherwise, the group does not depend on this node.
             Role::Spare => local.lag.is_none(),
             _ => false,
         };

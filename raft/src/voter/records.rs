@@ -61,6 +61,7 @@ impl TryFrom<Membership> for types::Membership {
     type Error = String;
 
     fn try_from(Membership { voters, nodes }: Membership) -> Result<Self, String> {
+        // A voter that is not in a group yet has the default membership, which is empty.
         if voters.is_empty() && nodes.is_empty() {
             return Ok(Self::default());
         }
@@ -107,7 +108,9 @@ impl TryFrom<Entry> for types::Entry {
 /// Snapshot metadata.
 #[derive(Serialize, Deserialize)]
 pub struct SnapshotMeta {
+    /// The last entry that the snapshot covers.
     last: Option<LogId>,
+    /// The entry that introduced `membership`.
     membership_id: Option<LogId>,
     membership: Membership,
     /// The length of the encoded state, in bytes.

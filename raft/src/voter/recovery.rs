@@ -26,13 +26,16 @@ pub(super) fn recover(database: &Database, owner: Owner, random: &Random) -> Res
     let membership = membership.map_err(|error| error.to_string())?;
 
     let voted_term = contents.vote.map_or(0, |vote| vote.leader_id.term);
-    let vote = Vote::new_committed(voted_term.max(last.leader_id.term) + 1, id);
+    let new_term = voted_term.max(last.leader_id.term) + 1;
+    let vote = Vote::new_committed(new_term, id);
     let log_id = LogId::new(vote.leader_id, last.index + 1);
     let entry = Entry { log_id, payload: EntryPayload::Membership(membership) };
 
     let mut writes = vec![Write::Identity(id, owner), Write::Vote(vote)];
-    if last_in_log < last_in_snapshot {
-        // The voter stopped after installing a leader's snapshot, but before removing its own entries.
+    let is_log_behind_snapshot = last_in_log < last_in_snapshot;
+    if is_log_behind_snapshot {
+        // The voter stopped after installing a leader's snapshot, but before removing its own entries. Remove
+        // them all, so that the log resumes right after the snapshot.
         writes.extend([Write::Truncate(0), Write::Purge(last)]);
     }
     writes.push(Write::Append(vec![entry]));

@@ -3,6 +3,8 @@
 //!
 //! Such a follower may also have forgotten its votes, so the leader stops counting on it. openraft must not
 //! see the follower's response, because openraft treats a log reversion as a broken invariant.
+//!
+//! A `Vote` identifies one leadership by its term and its leader. Later leaderships have greater votes.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
@@ -35,20 +37,20 @@ impl Reversions {
         lock(&self.0)
     }
 
-    /// Calls `update` with the follower's record for the leadership `vote`. Returns `None` if that leadership
-    /// has been superseded.
-    fn update<T>(&self, id: u64, vote: Vote, update: impl FnOnce(&mut Follower) -> T) -> Option<T> {
+    /// Calls `access` with the follower's record for the leadership `vote`. A record that is missing, or belongs to
+    /// an earlier leadership, starts afresh. Returns `None` if the leadership `vote` has been superseded.
+    fn with_follower<T>(&self, id: u64, vote: Vote, access: impl FnOnce(&mut Follower) -> T) -> Option<T> {
         let mut followers = self.followers();
         let follower = followers.entry(id).or_insert_with(|| Follower::new(vote));
         if follower.vote < vote {
             *follower = Follower::new(vote);
         }
-        if follower.vote == vote { Some(update(follower)) } else { None }
+        if follower.vote == vote { Some(access(follower)) } else { None }
     }
 
     /// Fails with a description of the problem if the follower's log has reverted.
     pub(super) fn check(&self, id: u64, vote: Vote) -> Result<(), String> {
-        match self.update(id, vote, |follower| follower.problem.clone()).flatten() {
+        match self.with_follower(id, vote, |follower| follower.problem.clone()).flatten() {
             Some(problem) => Err(problem),
             None => Ok(()),
         }
@@ -56,11 +58,12 @@ impl Reversions {
 
     /// Returns the last entry that the follower has acknowledged.
     pub(super) fn acknowledged(&self, id: u64, vote: Vote) -> Option<LogId> {
-        self.update(id, vote, |follower| follower.acknowledged).flatten()
+        self.with_follower(id, vote, |follower| follower.acknowledged).flatten()
     }
 
+    /// Records that the follower has acknowledged the entries up to and including `last`.
     pub(super) fn acknowledge(&self, id: u64, vote: Vote, last: Option<LogId>) {
-        self.update(id, vote, |follower| follower.acknowledged = follower.acknowledged.max(last));
+        self.with_follower(id, vote, |follower| follower.acknowledged = follower.acknowledged.max(last));
     }
 
     /// Records and logs that the follower's log has reverted. Returns a description of the problem.
@@ -70,7 +73,7 @@ impl Reversions {
              or its disk ignores flushes: stop {name}, delete its file and start it again"
         );
 
-        let is_new = self.update(id, vote, |follower| follower.problem.replace(why.clone()).is_none());
+        let is_new = self.with_follower(id, vote, |follower| follower.problem.replace(why.clone()).is_none());
         if is_new.unwrap_or(false) {
             tracing::error!(group, voter = name, why, "not replicating to a voter whose log has reverted");
         }

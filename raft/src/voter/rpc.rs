@@ -19,8 +19,10 @@ use super::types::Types;
 pub struct Append {
     pub(super) to: u64,
     vote: Vote,
+    /// The entry that precedes `entries` in the leader's log.
     previous: Option<LogId>,
     entries: Vec<Entry>,
+    /// The last entry that the leader has committed.
     committed: Option<LogId>,
 }
 
@@ -107,7 +109,9 @@ pub struct RequestVote {
     /// Whether this is a pre-vote, which only asks if the vote would be granted.
     pub(super) is_pre_vote: bool,
     vote: Vote,
+    /// The last entry in the candidate's log.
     last: Option<LogId>,
+    /// Whether the leader has asked this candidate to take over, with a [`Transfer`].
     is_transfer: bool,
 }
 

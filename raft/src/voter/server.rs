@@ -40,9 +40,11 @@ pub(super) struct NotRunning {
     pub(super) reason: String,
 }
 
+/// The actor. It outlives the sessions, so that it can report why the voter is not running.
 #[derive(Clone)]
 pub(super) struct Server {
     current: Current,
+    /// The schemas of the state machine's types, which are the response to `Describe`.
     descriptions: Vec<Bytes>,
 }
 
@@ -104,7 +106,8 @@ impl Server {
         }
     }
 
-    /// Handles a message addressed to the voter with id `to`.
+    /// Runs `work` for a message that is addressed to the voter with id `to`. Fails if the voter is not running, or
+    /// has another id.
     fn answer<T>(
         &self,
         to: u64,
@@ -114,6 +117,8 @@ impl Server {
         Box::pin(async move {
             let session = session?;
             if session.store.id != to {
+                // The sender knows a previous file of this node, so the group exists and must not be bootstrapped
+                // again.
                 session.has_seen_group.set(true);
                 return Err("voter id mismatch: the node has a different file".to_owned());
             }
@@ -207,7 +212,8 @@ impl Handler<Upload<Install>> for Server {
         self.answer(head.to, async move |session| {
             let vote = Vote::from(head.vote);
             let local_vote = session.metrics(|metrics| metrics.vote);
-            if vote < local_vote {
+            let is_from_former_leader = vote < local_vote;
+            if is_from_former_leader {
                 return Ok(local_vote.into());
             }
 
@@ -235,6 +241,7 @@ async fn receive(body: Body, len: u64) -> Result<Bytes, String> {
     let len = len as usize;
     let mut body = pin!(body);
     let mut state = Vec::new();
+    // Continue when `len` bytes have arrived, so that a body that is too long is detected.
     while state.len() <= len
         && let Some(piece) = body.try_next().await.map_err(|error| error.to_string())?
     {
@@ -260,7 +267,7 @@ impl Handler<Request<Call>> for Server {
 
         Box::pin(async move {
             // A timer cancels a call at its deadline. After a process pause, the actor may receive an expired
-            // call before that timer fires.
+            // call before that timer fires. `NotLeader` tells the caller that the call had no effect.
             let session = match session {
                 Ok(session) if Instant::now() < deadline => session,
                 _ => return Reply { membership_index: 0, result: Err(Failure::NotLeader) },
@@ -316,6 +323,8 @@ impl Handler<BeforeLeave> for Server {
         let session = self.session();
         Box::pin(async move {
             let Ok(session) = session else { return };
+
+            // Stop waiting for rejoining voters early enough to transfer the leadership before the node leaves.
             let reserved_for_transfer = (leave.within / 5).min(session.timing.response_timeout());
             let deadline = Instant::from_std(leave.deadline) - reserved_for_transfer;
             wait_for_rejoining_voters(&session, deadline).await;

@@ -65,7 +65,7 @@ impl Store {
         // Written last, so that a failed start leaves the file usable by the previous release.
         if let Some(types) = new_types {
             let written = disk.write(Write::Types(types)).await;
-            // The caller names the file itself.
+            // Write errors start with "its file", but the caller adds a prefix of its own.
             written.map_err(|error| error.to_string().trim_start_matches("its file ").to_owned())?;
         }
 
@@ -81,6 +81,7 @@ pub(super) struct Session {
     pub(super) group: Group,
     /// The name of this node.
     pub(super) name: String,
+    /// The sorted voter names that the application has configured.
     pub(super) initial_voters: Vec<String>,
     pub(super) timing: Timing,
     codec: Codec,
@@ -123,6 +124,7 @@ impl Session {
         let config = Arc::new(openraft::Config { cluster_name: owner.group.clone(), ..timing.config() });
         let start = openraft::Raft::new(store.id, config, network, store.log.clone(), store.machine.clone());
         let panics = TaskPanics::default();
+        // The tasks that openraft spawns inherit the panic recorder and the source of random numbers.
         let raft = match panics.scope(random.clone().scope(start)).await {
             Ok(raft) => raft,
             Err(error) => {
@@ -173,10 +175,12 @@ impl Session {
         self.log_leader_changes().await;
         match self.metrics(|metrics| metrics.running_state.clone()) {
             Err(fatal) => reason(&fatal),
+            // openraft records every reason for stopping, except a panic.
             Ok(()) => reason(&Fatal::Panicked),
         }
     }
 
+    /// Logs each election once, and returns when openraft has stopped. A vote identifies a term and its leader.
     async fn log_leader_changes(&self) {
         let mut changes = self.raft.server_metrics();
         let mut logged_vote = None;
@@ -220,8 +224,9 @@ impl Session {
     pub(super) async fn transfer_leadership(&self, within: Duration) {
         let successor = self.metrics(|metrics| {
             let others = metrics.membership_config.voter_ids().filter(|id| *id != metrics.id);
-            let matched = metrics.replication.as_ref()?;
-            others.filter(|id| self.is_responsive(metrics, *id)).max_by_key(|id| matched.get(id))
+            // Only a leader has replication metrics.
+            let last_replicated = metrics.replication.as_ref()?;
+            others.filter(|id| self.is_responsive(metrics, *id)).max_by_key(|id| last_replicated.get(id))
         });
         let Some(successor) = successor else { return };
         if self.raft.trigger().transfer_leader(successor).await.is_err() {
@@ -241,7 +246,8 @@ impl Session {
         id == metrics.id || last_ack.is_some_and(|time| time.elapsed() < self.timing.response_timeout())
     }
 
-    /// Returns the id of the group that the log belongs to.
+    /// Returns the id of the group that the log belongs to, or `None` if the log is empty. Every node in the
+    /// membership carries that id.
     pub(super) fn group_id(&self) -> Option<u64> {
         self.metrics(|metrics| metrics.membership_config.nodes().next().map(|(_, node)| node.group))
     }
@@ -261,7 +267,8 @@ impl Session {
 
     /// Returns this voter's response to an `Inquiry`.
     pub(super) fn state(&self) -> State {
-        let group = self.group_id();
+        let group_id = self.group_id();
+        let has_log = group_id.is_some();
         let membership_index = self.membership_index();
         let last_entry = self.raft.data_metrics().borrow_watched().last_log;
 
@@ -275,7 +282,7 @@ impl Session {
             });
             State {
                 id: metrics.id,
-                group,
+                group: group_id,
                 initial_voters: self.initial_voters.clone(),
                 role,
                 is_leader: role == Role::Leader && self.has_quorum(metrics),
@@ -283,11 +290,12 @@ impl Session {
                 log,
                 voters: voter_entries(metrics),
                 membership_index,
-                problem: self.problem(group.is_some()),
+                problem: self.problem(has_log),
             }
         })
     }
 
+    /// Returns `true` if a quorum has acknowledged this leader within the lease, or if it is the only voter.
     fn has_quorum(&self, metrics: &RaftMetrics<Types>) -> bool {
         let is_only_voter = metrics.membership_config.voter_ids().all(|id| id == metrics.id);
         is_only_voter || metrics.last_quorum_acked.is_some_and(|time| time.elapsed() < self.timing.lease())
@@ -305,6 +313,7 @@ impl Session {
 
 fn role(metrics: &RaftMetrics<Types>) -> Role {
     match metrics.state {
+        // This comes before the membership check, because a leader that has removed itself still leads briefly.
         ServerState::Leader => Role::Leader,
         _ if metrics.membership_config.get_node(&metrics.id).is_none() => Role::Spare,
         ServerState::Follower => Role::Follower,

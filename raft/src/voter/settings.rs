@@ -13,14 +13,16 @@ use crate::status::Status;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Warns once about each set of listed voters that the group does not have, and publishes that set for
-/// `doctor`.
+/// the CLI's `doctor` command.
 pub(super) async fn watch(session: &Session) -> ! {
+    // The set stays published for as long as this variable holds it.
     let mut published: Option<Arc<MissingVoters>> = None;
     loop {
         sleep(CHECK_INTERVAL).await;
 
         let members = session.state().voters;
-        if session.initial_voters.iter().all(|name| members.iter().any(|member| member.name == *name)) {
+        let is_member = |name: &String| members.iter().any(|member| member.name == *name);
+        if session.initial_voters.iter().all(is_member) {
             published = None;
             continue;
         }
@@ -28,7 +30,9 @@ pub(super) async fn watch(session: &Session) -> ! {
         let status =
             Status::gather(&session.group, session.known_voters(), session.timing.response_timeout()).await;
         let missing = MissingVoters::new(status.name, status.missing_voters);
-        if status.leader.is_none() || missing.as_ref() == published.as_deref() {
+        let is_unchanged = missing.as_ref() == published.as_deref();
+        // Without a leader, the status cannot tell which voters are missing, so the last result stays.
+        if status.leader.is_none() || is_unchanged {
             continue;
         }
 

@@ -29,7 +29,8 @@ pub(super) fn check(contents: &Contents, codec: &Codec) -> Result<Option<StoredT
         StoredTypes { command: schemas.description(Part::Command), state: schemas.description(Part::State) };
     let Some(stored) = &contents.types else { return Ok(Some(current)) };
 
-    if current.command != stored.command && commands(contents).next().is_some() {
+    let has_commands = commands(contents).next().is_some();
+    if has_commands && current.command != stored.command {
         check_compatible(&schemas, Part::Command, &stored.command)?;
         // After a rollback, the log may contain an enum variant that the current command type lacks. Keep the
         // stored schema in that case, so that a later release cannot misread the variant as a different one.

@@ -114,8 +114,9 @@ impl Supervisor<'_> {
         loop {
             let start = Instant::now();
             let failure = tokio::select! {
-                result = panics::catch(work(&session, self.settings.log_size, self.is_ready)) => match result {
-                    Ok(reason) | Err(reason) => reason,
+                result = panics::catch(self.run_until_failure(&session)) => match result {
+                    Ok(reason) => reason,
+                    Err(panic) => panic,
                 },
                 () = &mut stop_signal => break,
             };
@@ -127,18 +128,25 @@ impl Supervisor<'_> {
             }
 
             let restarted = self.restart(session.store.id, failure, &mut backoff, stop_signal.as_mut()).await;
+            // If the voter is stopped during the restart, the failed session is already closed.
             let Some(restarted) = restarted else { return };
             session = Rc::new(restarted);
             *self.current.borrow_mut() = Ok(session.clone());
         }
 
-        // The transfer needs the node's links.
+        self.stop_gracefully(&session).await;
+    }
+
+    /// Transfers the leadership, if this voter has it, and closes the session.
+    async fn stop_gracefully(&self, session: &Session) {
+        // The transfer needs the node's links. It has a timeout of its own.
         if self.settings.group.node().is_ok() {
             session.transfer_leadership(Duration::MAX).await;
         }
-        self.close(&session, "the voter has stopped".to_owned()).await;
+        self.close(session, "the voter has stopped".to_owned()).await;
     }
 
+    /// Reports the voter as not running and not ready, and closes the session.
     async fn close(&self, session: &Session, reason: String) {
         self.report_not_running(session.store.id, reason);
         self.is_ready.store(false, Relaxed);
@@ -174,21 +182,22 @@ impl Supervisor<'_> {
     fn report_not_running(&self, id: u64, reason: String) {
         *self.current.borrow_mut() = Err(NotRunning { id, reason });
     }
-}
 
-/// Runs the voter's background tasks until openraft stops or one of its tasks panics. Returns the reason.
-async fn work(session: &Session, log_size: usize, is_ready: &AtomicBool) -> String {
-    let membership = async {
-        bootstrap::run(session).await;
-        changes::maintain_membership(session).await
-    };
-    tokio::select! {
-        biased;
-        why = session.wait_until_stopped() => why,
-        panic = session.panics.first() => panic,
-        never = membership => never,
-        never = readiness::watch(session, is_ready) => never,
-        never = settings::watch(session) => never,
-        never = compaction::compact(&session.raft, &session.store.log, &session.store.machine, log_size) => never,
+    /// Runs the voter's background tasks until openraft stops or one of its tasks panics. Returns the reason.
+    async fn run_until_failure(&self, session: &Session) -> String {
+        let Session { raft, store, .. } = session;
+        let membership = async {
+            bootstrap::run(session).await;
+            changes::maintain_membership(session).await
+        };
+        tokio::select! {
+            biased;
+            why = session.wait_until_stopped() => why,
+            panic = session.panics.first() => panic,
+            never = membership => never,
+            never = readiness::watch(session, self.is_ready) => never,
+            never = settings::watch(session) => never,
+            never = compaction::compact(raft, &store.log, &store.machine, self.settings.log_size) => never,
+        }
     }
 }
