@@ -42,7 +42,8 @@ impl Config {
             return self;
         }
 
-        // By this time memberlist peers have forgotten the dead member, and so its name is free.
+        // Zero selects the default: after `gossip_to_the_dead_time`, memberlist peers have forgotten the dead
+        // member, and so its name is free.
         let dead_node_reclaim_time = match self.dead_node_reclaim_time {
             Duration::ZERO => self.gossip_to_the_dead_time,
             time => time,
@@ -65,6 +66,7 @@ impl Config {
         match (self.gossip_verify_outgoing, self.gossip_verify_incoming) {
             (true, true) => EncryptionMode::Required,
             (true, false) => EncryptionMode::Outgoing,
+            // `validate` rejects `(false, true)`.
             (false, _) => EncryptionMode::Off,
         }
     }
@@ -156,6 +158,7 @@ impl Config {
         if members <= 32 {
             return self.push_pull_interval;
         }
+        // 32 is 2 to the power of 5.
         let doublings_above_32 = ((members as f64).log2() - 5.0).ceil() as u32;
         self.push_pull_interval * (doublings_above_32 + 1)
     }
@@ -170,7 +173,7 @@ impl Config {
         self.check_frozen_host_limit()?;
         self.check_tcp_ping_exceptions()?;
         self.check_encryption_mode()?;
-        check_range("cidrs_allowed", self.cidrs_allowed.as_ref().map_or(0, Vec::len), 0..=256, "")?;
+        check_range("cidrs_allowed", self.cidrs_allowed.as_ref().map_or(0, Vec::len), 0..=256)?;
         self.check_delegate_version()?;
         self.check_restart_policy()
     }
@@ -185,7 +188,7 @@ impl Config {
 
     fn check_frozen_host_limit(&self) -> Result<(), ConfigError> {
         let Some(limit) = self.frozen_host_limit else { return Ok(()) };
-        check_range("frozen_host_limit", limit, ms(100)..=HOUR, "")?;
+        check_range("frozen_host_limit", limit, ms(100)..=HOUR)?;
 
         // With a lower limit, the normal gap between two acks could exceed the limit, so a node could be
         // declared dead without noticing.
@@ -198,7 +201,7 @@ impl Config {
     }
 
     fn check_tcp_ping_exceptions(&self) -> Result<(), ConfigError> {
-        check_range("disable_tcp_pings_for", self.disable_tcp_pings_for.len(), 0..=4096, "")?;
+        check_range("disable_tcp_pings_for", self.disable_tcp_pings_for.len(), 0..=4096)?;
         for name in &self.disable_tcp_pings_for {
             if let Err(error) = check_name(name) {
                 let shortened: String = name.chars().take(40).collect();
@@ -232,8 +235,8 @@ impl Config {
 
     fn check_restart_policy(&self) -> Result<(), ConfigError> {
         let restarts = &self.restarts;
-        check_range("restarts.immediate", restarts.immediate, 0..=1000, "")?;
-        check_range("restarts.delayed_before_all", restarts.delayed_before_all, 1..=1000, "")?;
+        check_range("restarts.immediate", restarts.immediate, 0..=1000)?;
+        check_range("restarts.delayed_before_all", restarts.delayed_before_all, 1..=1000)?;
 
         let durations = [
             ("restarts.window", restarts.window),
@@ -243,7 +246,7 @@ impl Config {
             ("restarts.escalation_window", restarts.escalation_window),
         ];
         for (field, duration) in durations {
-            check_range(field, duration, ms(1)..=HOUR, "")?;
+            check_range(field, duration, ms(1)..=HOUR)?;
         }
         Ok(())
     }

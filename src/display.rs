@@ -1,4 +1,4 @@
-//! `Display` implementations of members, views and suspicions, for logs and terminals.
+//! `Display` implementations of members, views and suspicions (accusations), for logs and terminals.
 
 use std::fmt;
 use std::fmt::Display;
@@ -76,7 +76,8 @@ impl Display for Evidence {
     }
 }
 
-/// Describes the outcome of the indirect probes that were requested from `helpers` members.
+/// Describes the outcome of the indirect probes that were requested from `helpers` members. `nacks` of them replied
+/// that the target did not answer their ping either.
 fn indirect_probes(helpers: u8, nacks: u8) -> String {
     match (helpers, nacks) {
         (0, _) => ", and no member was available for an indirect probe".into(),

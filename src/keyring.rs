@@ -53,7 +53,7 @@ const SALT: &[u8] = b"actix-memberlist wire 1";
 #[derive(Clone)]
 pub struct Key {
     /// The key material. All clones share one allocation, because moving the bytes would leave copies in
-    /// memory.
+    /// memory. Only the first `len` bytes are used, and the rest are zero.
     bytes: Arc<Zeroizing<[u8; 32]>>,
     len: usize,
     id: KeyId,
@@ -108,12 +108,14 @@ impl Key {
             return Err(KeyError::Length(key.len()));
         }
 
-        // The key is copied into its final place, so that no copy remains on the stack.
+        // The key is copied into its final place, so that no copy remains on the stack. `get_mut` always succeeds
+        // on a new `Arc`.
         let mut bytes = Arc::new(Zeroizing::new([0; 32]));
         if let Some(bytes) = Arc::get_mut(&mut bytes) {
             bytes[..key.len()].copy_from_slice(key);
         }
 
+        // `expand` fails only for an output of thousands of bytes.
         let mut id = [0; 4];
         Self::extract(key).expand(b"id", &mut id).map_err(|_| KeyError::Length(key.len()))?;
         Ok(Self { bytes, len: key.len(), id: KeyId(id) })
@@ -147,7 +149,8 @@ impl Key {
         Self::from_bytes(key)
     }
 
-    /// Parses a key from hexadecimal, or else from base64.
+    /// Parses a key from hexadecimal, or else from base64. Text that has only hexadecimal digits and separators is
+    /// never read as base64, so that a mistyped hexadecimal key is an error instead of a different key.
     fn from_hex_or_base64(text: &str) -> Result<Self, KeyError> {
         let looks_like_hex =
             text.chars().all(|character| character.is_ascii_hexdigit() || is_separator(character));
@@ -183,6 +186,7 @@ impl Key {
         &self.bytes[..self.len]
     }
 
+    /// Runs the extract step of HKDF (RFC 5869, section 2.2).
     fn extract(bytes: &[u8]) -> Hkdf<Sha256> {
         Hkdf::new(Some(SALT), bytes)
     }
@@ -219,7 +223,8 @@ impl FromStr for Key {
         // Reject passwords, which can also be valid base64. This rarely rejects a real key, because only
         // about 1 in 100,000 random keys of 22 or more characters has no uppercase letter.
         let looks_random = text.ends_with('=') || text.bytes().any(|byte| byte.is_ascii_uppercase());
-        if looks_random || Self::from_hex(text).is_ok() { Ok(key) } else { Err(KeyError::Text) }
+        let is_password = !looks_random && Self::from_hex(text).is_err();
+        if is_password { Err(KeyError::Text) } else { Ok(key) }
     }
 }
 
@@ -336,6 +341,7 @@ impl Keys {
     /// Returns [`KeyError::Unknown`] if the key is not in the keyring.
     pub fn use_key(&mut self, id: KeyId) -> Result<(), KeyError> {
         let index = self.ring.iter().position(|key| key.id == id).ok_or(KeyError::Unknown)?;
+        // Move the key to the front, and keep the order of the other keys.
         self.ring[..=index].rotate_right(1);
         Ok(())
     }

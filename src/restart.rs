@@ -98,6 +98,7 @@ pub struct PanicHistory {
 }
 
 impl PanicHistory {
+    /// Records a panic, and resets the backoff if a quiet period has preceded it.
     fn record(&mut self, policy: &RestartPolicy, now: Instant) {
         if self.last_panic.is_some_and(|last| now - last >= policy.quiet) {
             self.backoff = None;
@@ -143,6 +144,7 @@ impl RestartEscalation {
             return RestartDecision::After(delay);
         }
 
+        // Delayed restarts have not helped. Restart all actors, unless that has been tried recently.
         self.delayed_restarts.clear();
         match self.last_restart_of_all.replace(now) {
             Some(last) if now - last <= policy.escalation_window => RestartDecision::GiveUp,

@@ -1,5 +1,5 @@
 //! `Serialize` implementations of members, views and suspicions, for JSON. Instants are serialized as seconds
-//! ago, and names as strings.
+//! ago, and names as strings. The key `run` holds a node's instance ID, which changes each time the node starts.
 
 use std::time::SystemTime;
 
@@ -28,7 +28,7 @@ impl Serialize for NodeId {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let mut node = to.serialize_struct("NodeId", 2)?;
         node.serialize_field("name", self.name())?;
-        node.serialize_field("run", &run(self))?;
+        node.serialize_field("run", &format_run(self))?;
         node.end()
     }
 }
@@ -54,7 +54,7 @@ fn parse_run<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
 }
 
 /// Formats the instance ID as 16 hexadecimal digits, because many JSON parsers lack 64-bit integers.
-fn run(id: &NodeId) -> String {
+fn format_run(id: &NodeId) -> String {
     format!("{:016x}", id.run())
 }
 
@@ -84,7 +84,7 @@ impl Serialize for Member {
         }
 
         member.serialize_entry("incarnation", &self.incarnation)?;
-        member.serialize_entry("run", &run(&self.id))?;
+        member.serialize_entry("run", &format_run(&self.id))?;
         member.serialize_entry("protocol_version", &self.versions.protocol.current)?;
         member.serialize_entry("delegate_version", &self.versions.delegate.current)?;
         member.end()

@@ -1,7 +1,8 @@
 //! The membership snapshot that a node keeps across restarts (the rejoin file).
 //!
 //! The snapshot holds the node's incarnation, so that the restarted node supersedes what peers remember about
-//! it. It also holds recently known peers, so that the node can rejoin without a seed.
+//! it. (The incarnation is a counter that orders the updates about a node.) The snapshot also holds recently known
+//! peers, so that the node can rejoin without a seed.
 //!
 //! The file is short, human-readable text. A trailing checksum detects truncation and corruption. A damaged
 //! file is treated as missing.
@@ -112,9 +113,11 @@ impl LabelChange {
             return self.last.clone();
         }
 
-        // If the configuration still has the same own label, the change at runtime is the more recent one.
         let mut labels = configured.clone();
-        if configured.own == self.configured.own && configured.own != self.last.own {
+        let is_own_label_reconfigured = configured.own != self.configured.own;
+        let was_own_label_changed_at_runtime = self.last.own != self.configured.own;
+        if was_own_label_changed_at_runtime && !is_own_label_reconfigured {
+            // The label from the runtime change stays the own label, and the configured one is only accepted.
             labels.own.clone_from(&self.last.own);
             labels.accepted.retain(|label| *label != self.last.own);
             labels.accepted.truncate(MAX_LABELS - 1);
@@ -201,9 +204,10 @@ impl Snapshot {
         let is_live = |peer: &&Peer| {
             view.get(&peer.name).is_some_and(|member| member.state.is_present() && member.addr == peer.addr)
         };
-        let recorded = self.peers.iter().filter(is_live).count();
-        let available = if self.left { 0 } else { view.alive_count().saturating_sub(1).min(MAX_PEERS) };
-        recorded < available - available / 8
+        let live_in_snapshot = self.peers.iter().filter(is_live).count();
+        let live_peers = view.alive_count().saturating_sub(1);
+        let live_in_new_snapshot = if self.left { 0 } else { live_peers.min(MAX_PEERS) };
+        live_in_snapshot < live_in_new_snapshot - live_in_new_snapshot / 8
     }
 
     /// Returns the interval at which an unchanged snapshot is rewritten: a quarter of `dead_retention`,
@@ -219,7 +223,8 @@ impl Snapshot {
     }
 
     /// Returns the incarnation that the node should use after a restart. This is the recorded incarnation
-    /// plus one. Returns 1 if that value would exceed `MAX_FIRST_INCARNATION`.
+    /// plus one. Returns 1 if that value would exceed `MAX_FIRST_INCARNATION`, the highest incarnation that peers
+    /// accept from an unknown member.
     pub fn next_incarnation(&self) -> u32 {
         self.incarnation.checked_add(1).filter(|next| *next <= MAX_FIRST_INCARNATION).unwrap_or(1)
     }
@@ -254,6 +259,8 @@ fn choose_peers(view: &View, previous: &[Peer], rng: &mut impl Rng) -> Vec<Peer>
         1..FEW_PEERS => PADDED_PEERS,
         _ => return peers,
     };
+
+    // Each address is listed once, and this node's own address is never listed.
     let mut addresses: SortedSet<_> = peers.iter().map(|peer| peer.addr).collect();
     addresses.insert(local.addr);
 

@@ -153,6 +153,8 @@ fn split_off_port(text: &str) -> Result<(&str, Option<&str>), InvalidAddress> {
         let port = rest.strip_prefix(':').ok_or("missing colon after the closing bracket")?;
         return Ok((host, Some(port)));
     }
+
+    // Text such as `::1:7946` is a valid IPv6 address, but was probably meant to have a port. It is rejected below.
     if is_ipv6(text) && !ends_in_port(text) {
         return Ok((text, None));
     }
@@ -167,7 +169,7 @@ fn split_off_port(text: &str) -> Result<(&str, Option<&str>), InvalidAddress> {
     }
 }
 
-/// In `::7946`, the second colon both completes the host `::` and introduces the port.
+/// Splits `text` into a host and a port. As a special case, `::7946` yields the host `::` instead of `:`.
 fn split_at_last_colon(text: &str) -> Option<(&str, &str)> {
     match text.rsplit_once(':')? {
         (":", port) => Some(("::", port)),
@@ -236,8 +238,8 @@ fn is_ipv6(text: &str) -> bool {
 
 /// Returns whether the last group of an IPv6 address was probably meant as a port, as in `::1:7946`.
 ///
-/// The last group of a randomly generated address can also look like a port. To tell the two cases apart,
-/// this also checks that the preceding group is short, which is typical of manually assigned addresses.
+/// The default port always counts. Another four-digit number could be the last group of a randomly generated
+/// address, so it counts only after a short group, which is typical of manually assigned addresses.
 fn ends_in_port(ip: &str) -> bool {
     let Some((host, port)) = split_at_last_colon(ip) else { return false };
     if !is_digits(port) || !is_ipv6(host) {

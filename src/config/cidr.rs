@@ -20,6 +20,8 @@ impl Config {
     }
 }
 
+/// Returns whether `net` contains `ip`. An IPv4 address also matches a network of IPv4-mapped IPv6 addresses, but
+/// not a wider network such as `::/0`.
 fn contains(net: &IpNet, ip: IpAddr) -> bool {
     match (net, ip) {
         (IpNet::V6(net), IpAddr::V4(ip)) if net.prefix_len() >= MAPPED_PREFIX_LEN => {

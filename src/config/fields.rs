@@ -58,6 +58,7 @@ pub(super) struct Fields<T> {
 }
 
 impl<T> Fields<T> {
+    /// Wraps a deserializer. The names are not known until serde calls `deserialize_struct`.
     pub(super) fn of(inner: T) -> Self {
         Self { inner, names: &[] }
     }
@@ -113,6 +114,7 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Fields<A> {
     }
 }
 
+/// The innermost layer, which reads one key and checks it against the names.
 impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Fields<S> {
     type Value = S::Value;
 

@@ -47,10 +47,19 @@ const MIN_PACKET: usize = 1024;
 const MAX_PACKET: usize = 65_000;
 
 /// Checks that a setting is within `range`.
-///
-/// A non-empty `or_zero` means that the value 0 is also allowed. The error message then shows `or_zero` after
-/// the range.
 pub(super) fn check_range<T: PartialOrd + Default + Debug>(
+    field: &'static str,
+    value: T,
+    range: RangeInclusive<T>,
+) -> Result<(), ConfigError> {
+    check_range_or_zero(field, value, range, "")
+}
+
+/// Checks that a setting is within `range`, or is an allowed zero.
+///
+/// `or_zero` is the text that `settings!` builds from an entry: `", or 0"` if zero is allowed, and otherwise empty.
+/// The error message shows it after the range.
+fn check_range_or_zero<T: PartialOrd + Default + Debug>(
     field: &'static str,
     value: T,
     range: RangeInclusive<T>,
@@ -107,7 +116,7 @@ macro_rules! settings {
             }
 
             pub(super) fn check_ranges(&self) -> Result<(), ConfigError> {
-                $($(check_range(stringify!($name), self.$name, $range, concat!($(", or ", $zero)?))?;)?)*
+                $($(check_range_or_zero(stringify!($name), self.$name, $range, concat!($(", or ", $zero)?))?;)?)*
                 Ok(())
             }
         }

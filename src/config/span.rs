@@ -40,6 +40,7 @@ impl FromStr for Span {
 
 /// Adds up one or more terms, each of which is a number with its unit.
 fn parse_terms(text: &str) -> Result<Duration, String> {
+    // Zero is the only duration that needs no unit.
     if text == "0" {
         return Ok(Duration::ZERO);
     }
@@ -81,7 +82,7 @@ fn parse_term(number: &str, unit: &str) -> Result<Duration, String> {
         return Err("unexpected space in a number".into());
     }
 
-    // Accept the Greek letter mu as the micro sign.
+    // Replace the Greek letter mu (U+03BC) with the micro sign (U+00B5), which looks the same.
     let unit = unit.to_lowercase().replace('μ', "µ");
     humantime::parse_duration(&format!("{number}{unit}")).map_err(|error| match error {
         humantime::DurationError::UnknownUnit { .. } => {

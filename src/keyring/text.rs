@@ -127,12 +127,14 @@ impl Keys {
     }
 }
 
+/// Appends a key in base64, or in hexadecimal if its base64 would be misread.
 fn append_key(text: &mut String, key: &Key) {
     let start = text.len();
     BASE64.encode_append(key.as_bytes(), text);
 
     // The base64 of a 24-byte key can also be valid hexadecimal, which the parser tries first.
-    if Key::from_hex_or_base64(&text[start..]).as_ref() != Ok(key) {
+    let reads_back = Key::from_hex_or_base64(&text[start..]).as_ref() == Ok(key);
+    if !reads_back {
         text.truncate(start);
         HEXLOWER.encode_append(key.as_bytes(), text);
     }
@@ -168,6 +170,7 @@ fn decode_text(bytes: &[u8]) -> Result<Zeroizing<String>, KeysError> {
 
 fn decode_utf16(bytes: &[u8], read_unit: fn([u8; 2]) -> u16) -> Result<Zeroizing<String>, KeysError> {
     let units = bytes.chunks_exact(2).map(|pair| read_unit([pair[0], pair[1]]));
+    // The capacity is ample, because a reallocation would leave a copy of the keys in memory.
     let mut text = Zeroizing::new(String::with_capacity(bytes.len() * 2));
     for character in char::decode_utf16(units) {
         text.push(character.map_err(|_| KeysError::NoText)?);

@@ -1,4 +1,7 @@
 //! Encoding and parsing of the rejoin file.
+//!
+//! After a header with the version, the file has `key value` lines in a fixed order, and ends with a checksum. The
+//! error `Torn` reports a damaged file, and names the key or the part that is invalid.
 
 use std::borrow::Cow;
 use std::fmt::{Display, Write};
@@ -37,6 +40,7 @@ impl Snapshot {
 
         write_line(&mut text, "label", escaped(&self.label));
         if let Some(LabelChange { configured, last }) = labels {
+            // `label` and `hears` hold the labels in use, and `configured` and `accepted` the configured ones.
             write_labels(&mut text, "hears", &last.accepted);
             write_line(&mut text, "configured", escaped(&configured.own));
             write_labels(&mut text, "accepted", &configured.accepted);
@@ -88,6 +92,7 @@ impl Snapshot {
         let peers = lines.peers()?;
 
         let snapshot = Snapshot { label, id: NodeId::new(name, run), incarnation, left, written, peers };
+        // The parsers above also accept spellings that this library never writes, such as `+7` for a number.
         if snapshot.encode_relabelled(labels.as_ref()) != bytes {
             return Err(Torn("non-canonical encoding"));
         }
@@ -202,6 +207,7 @@ fn parse_peer(text: &str) -> Option<Peer> {
     let (addr, name) = text.split_once(' ')?;
     let addr = canonical(addr.parse().ok()?);
     check_name(name).ok()?;
+    // Passing the address as the local address too allows loopback, because the node's own address is unknown here.
     check_addr(addr, addr).ok()?;
     Some(Peer { addr, name: name.into() })
 }
@@ -221,6 +227,7 @@ fn read_version(bytes: &[u8]) -> Result<&'static str, SnapshotError> {
         return Ok(supported);
     }
 
+    // A complete line with another number comes from another release. Anything else is damage.
     let is_number = (1..20).contains(&version.len()) && version.iter().all(u8::is_ascii_digit);
     if is_number && line_end.is_some() {
         Err(SnapshotError::Version(String::from_utf8_lossy(version).into_owned()))

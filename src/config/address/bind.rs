@@ -49,6 +49,7 @@ impl FromStr for BindAddr {
 
 read_from_text!(BindAddr, "an address such as \"0.0.0.0:7946\"");
 
+/// Lets one `TryInto<BindAddr>` bound accept both strings and the types whose conversion cannot fail.
 impl From<Infallible> for AddressError {
     fn from(never: Infallible) -> Self {
         match never {}
@@ -58,6 +59,7 @@ impl From<Infallible> for AddressError {
 impl From<SocketAddr> for BindAddr {
     fn from(addr: SocketAddr) -> Self {
         let host = match addr {
+            // `IpAddr` cannot hold a zone, so such an address is kept as text.
             SocketAddr::V6(addr) if addr.scope_id() != 0 => {
                 Host::Name(format!("{}%{}", addr.ip(), addr.scope_id()))
             }

@@ -69,17 +69,10 @@ impl FromStr for Seed {
 }
 
 fn parse_seed(text: &str) -> Result<Seed, InvalidAddress> {
-    let address = match text.split_once('/') {
-        Some((name, rest)) if !text.contains("://") && !is_address_suffix(name, rest) => {
-            check_name(name).map_err(|_| "invalid node name before the slash")?;
-            rest
-        }
-        _ => text,
-    };
-
-    let (host, port) = parse_host_and_port(address)?;
+    let (host, port) = parse_host_and_port(strip_node_name(text)?)?;
     let host = match host.ok_or("missing host")? {
         Host::Ip(ip) => Host::Ip(check_unicast(ip.to_canonical())?),
+        // This is an IPv6 address with a zone, such as `fe80::1%eth0`.
         Host::Name(name) if name.contains('%') => return Err(LINK_LOCAL.into()),
         Host::Name(name) if port.is_some() && is_service(&name) => {
             return Err("an SRV name must not have a port, because the SRV records provide the ports".into());
@@ -91,6 +84,19 @@ fn parse_seed(text: &str) -> Result<Seed, InvalidAddress> {
         return Err("the port must not be 0".into());
     }
     Ok(Seed(Address { host, port }))
+}
+
+/// Removes the node name from a seed such as `n1/10.0.0.1`. Any other slash stays in the text, so that
+/// `parse_host_and_port` can explain the mistake.
+fn strip_node_name(text: &str) -> Result<&str, InvalidAddress> {
+    let Some((before, after)) = text.split_once('/') else { return Ok(text) };
+    let is_url = text.contains("://");
+    if is_url || is_address_suffix(before, after) {
+        return Ok(text);
+    }
+
+    check_name(before).map_err(|_| "invalid node name before the slash")?;
+    Ok(after)
 }
 
 /// Returns whether the text after a slash in a seed is a prefix length or protocol, as in `10.0.0.0/8` and
