@@ -42,6 +42,9 @@ const JOIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Timeout for the leave message.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The exit status for invalid options.
+const USAGE_ERROR: u8 = 2;
+
 /// The conventional exit status of a process terminated by SIGINT.
 const INTERRUPTED: i32 = 130;
 
@@ -53,7 +56,7 @@ async fn main() -> ExitCode {
         Ok(builder) => builder,
         Err(error) => {
             eprintln!("{error}");
-            return ExitCode::from(2);
+            return ExitCode::from(USAGE_ERROR);
         }
     };
 
@@ -74,6 +77,7 @@ async fn run(builder: ClusterBuilder, options: Options) -> Result<ExitCode, Erro
         || json!({ "event": "started", "name": name, "addr": addr }),
     );
 
+    // A node gives up when its actors keep panicking. The printer receives that event, and passes it on.
     let (gave_up, mut has_given_up) = mpsc::channel(1);
     let printer = Printer { out, gave_up, watched: options.observe.then(|| node.clone()) }.start();
     let _subscriptions = (
@@ -97,17 +101,18 @@ async fn run(builder: ClusterBuilder, options: Options) -> Result<ExitCode, Erro
         }
     }
 
-    let leave = async {
-        let result = node.leave(LEAVE_TIMEOUT).await;
-        if !result.is_ok_and(|report| report.announced) {
-            out.emit("the leave message reached no peer", || json!({ "event": "not_announced" }));
-        }
-        node.shutdown().await;
-    };
     tokio::select! {
-        () = leave => Ok(ExitCode::SUCCESS),
+        () = leave_and_shut_down(&node, out) => Ok(ExitCode::SUCCESS),
         () = signals.repeated() => std::process::exit(INTERRUPTED),
     }
+}
+
+async fn leave_and_shut_down(node: &Cluster, out: Output) {
+    let result = node.leave(LEAVE_TIMEOUT).await;
+    if !result.is_ok_and(|report| report.announced) {
+        out.emit("the leave message reached no peer", || json!({ "event": "not_announced" }));
+    }
+    node.shutdown().await;
 }
 
 /// Returns a channel that is already closed.

@@ -61,7 +61,7 @@ async fn main() -> ExitCode {
 async fn run_scenario(options: &Options) -> Result<bool, Error> {
     let config = &options.config;
     let last = options.nodes - 1;
-    // An update that gossip misses arrives with the next push/pull.
+    // An update that gossip misses arrives with the next push/pull, which is a periodic exchange of the full state.
     let spread_timeout = config.join_timeout + 2 * config.push_pull_pace(options.nodes);
     let mut scenario = Scenario::start(options).await?;
 
@@ -155,6 +155,7 @@ impl Scenario {
         Ok(Self { nodes, observations, steps: Vec::new(), output, _subscriptions: subscriptions })
     }
 
+    /// Announces a new step, which must finish within `limit`, and starts its clock.
     fn begin(&mut self, name: &'static str, description: String, limit: Duration) {
         self.output.text(format_args!("\n{}. {description}", self.steps.len() + 1));
         self.output
@@ -170,7 +171,7 @@ impl Scenario {
     }
 
     /// Prints events until every running node has observed a `kind` event for each of `members`, or the step
-    /// times out.
+    /// times out. Stores the times in the current step, and returns them.
     async fn wait_for(&mut self, kind: &'static str, members: &[String]) -> Times {
         let limit = self.current_step().limit;
         let times = self.observations.wait_for(kind, members, limit).await;
@@ -196,7 +197,8 @@ impl Scenario {
         }
     }
 
-    /// Checks that a node without the key and label is refused, and that the membership does not change.
+    /// Checks that a node without the key and label is refused, and that the membership does not change. Otherwise,
+    /// the step gets no times, and so counts as failed.
     async fn check_outsider_is_refused(&mut self, config: &Config) -> Result<(), Error> {
         let revision_before = self.nodes[0].view().rev();
         let outsider =

@@ -92,6 +92,7 @@ async fn main() -> ExitCode {
             "majority" => conditions.majority = true,
             "quorum" => conditions.quorum = args.value()?.parse()?,
             "stable-after" => conditions.stable_after = Duration::from_secs(args.value()?.parse()?),
+            // The result says whether the option was recognized.
             _ => return Ok(false),
         }
         Ok(true)
@@ -126,6 +127,7 @@ async fn lead(options: Options, conditions: Conditions) -> Result<(), Error> {
 
     tokio::select! {
         result = leading => result?,
+        // The closure would stop an HTTP server, which this example does not have.
         result = node.shutdown_on_signal(LEAVE_TIMEOUT, async || {}) => {
             result?;
         }

@@ -25,6 +25,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     std::panic::set_hook(Box::new(|panic| eprintln!("{panic}")));
 
     let builder = |name| Cluster::builder(name).bind_addr("127.0.0.1:0");
+    // `Strikes` holds the fail points through which `inject_panic` makes an actor panic.
     let strikes = Strikes::default();
     let greeter = handler_fn(async |Greet(name)| format!("hello, {name}"));
     let ann = builder("ann").strikes(strikes.clone()).start().await?;
@@ -54,6 +55,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let to_ann = peer.peer(&member.id).ok_or("ann is no longer a member")?;
         let response = to_ann.ask(&Greet(name.clone()), TIMEOUT).await?;
 
+        // Any event since the snapshot would be waiting in the channel by now.
         let event = events.recv().now_or_never().map(|received| received.map(|(event, _)| event));
         assert!(event.is_none(), "{name} noticed {event:?}");
         println!("{name} noticed nothing, and ann responds: {response}");
@@ -70,6 +72,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 async fn inject_panic(node: &Cluster, strikes: &Strikes) -> Result<(), Box<dyn Error>> {
     let (recipient, mut events) = channel();
     let _subscription = node.subscribe_node(recipient)?;
+    // The Transport panics when it next handles a message of the kind `outbox`.
     strikes.arm(("Transport", "outbox"));
 
     while let Some((event, _)) = events.recv().await {

@@ -50,6 +50,7 @@ impl Handler<TopicEvent<Say>> for Screen {
                 let earlier = if say.is_kept() { "earlier, " } else { "" };
                 println!("{earlier}{}: {}", printable(&say.by), printable(&say.text));
             }
+            // Zero means that the number is unknown.
             TopicEvent::Missed(0) => println!("* messages may have been lost"),
             TopicEvent::Missed(count) => println!("* missed messages: {count}"),
         }

@@ -98,17 +98,19 @@ async fn compute(services: &Services, number: u64) {
 #[actix::main]
 async fn main() -> ExitCode {
     common::logs("error");
-    let mut count = 0;
+    let mut jobs = 0;
     let options = Options::read_with("work [--jobs N]", |option, args| {
-        if option == "jobs" {
-            count = args.value()?.parse()?;
+        let is_recognized = option == "jobs";
+        if is_recognized {
+            jobs = args.value()?.parse()?;
         }
-        Ok(option == "jobs")
+        Ok(is_recognized)
     });
-    common::exit_code(work(options, count).await)
+    common::exit_code(work(options, jobs).await)
 }
 
-async fn work(options: Options, count: u64) -> Result<(), Error> {
+/// Runs a worker. If `jobs` is not zero, also dispatches that many requests, and then exits.
+async fn work(options: Options, jobs: u64) -> Result<(), Error> {
     let node = options.builder().start().await?;
     println!("{} listens on {}", options.name, node.view().local().addr);
     options.join(&node).await?;
@@ -116,15 +118,16 @@ async fn work(options: Options, count: u64) -> Result<(), Error> {
     let services = Services::start(&node).await?;
     let worker = Worker { name: options.name.clone() }.start();
     let registration = services.register::<DigitSum>("worker", worker)?;
-    if count == 0 {
+    if jobs == 0 {
         // A worker has no HTTP server to drain, so it needs no `GracefulShutdown`.
         node.shutdown_on_signal(Duration::from_secs(5), || async {}).await?;
         return Ok(());
     }
 
     let dispatch = async || {
-        stream::iter(1..=count).for_each_concurrent(8, |number| compute(&services, number)).await;
+        stream::iter(1..=jobs).for_each_concurrent(8, |number| compute(&services, number)).await;
     };
+    // Only one process holds the name at a time. The other dispatchers wait here for their turn.
     services.while_claimed("foreman", dispatch).await?;
 
     drop(registration);

@@ -15,6 +15,7 @@ pub(crate) struct Output {
 }
 
 impl Output {
+    /// Prints `text`, or `object` if the output is JSON.
     pub(crate) fn emit(self, text: &str, object: impl FnOnce() -> Value) {
         let line = if self.json { object().to_string() } else { text.to_owned() };
         let mut stdout = std::io::stdout().lock();
@@ -26,7 +27,7 @@ impl Output {
 /// Prints this node's events and the messages that it receives.
 pub(crate) struct Printer {
     pub(crate) out: Output,
-    /// Notified when the node has given up.
+    /// Notified when the node has given up restarting its actors.
     pub(crate) gave_up: mpsc::Sender<()>,
     /// If set, this node's members are listed after each event.
     pub(crate) watched: Option<Cluster>,
@@ -41,6 +42,7 @@ impl Handler<MemberEvent> for Printer {
     fn handle(&mut self, event: MemberEvent, _: &mut Context<Self>) {
         self.out.emit(&event.to_string(), || {
             let mut line = json!(event);
+            // Reduce the member's record to its name.
             line["member"] = line["member"]["name"].as_str().unwrap_or_default().into();
             line["detail"] = detail(&event).into();
             line

@@ -15,6 +15,7 @@ use crate::{SMALL_CLUSTER, name};
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Times {
     pub(crate) first: Option<Duration>,
+    /// `None` if the step timed out.
     pub(crate) all: Option<Duration>,
 }
 
@@ -68,7 +69,9 @@ struct Observers {
 pub(crate) struct Observations {
     sender: mpsc::UnboundedSender<Observation>,
     receiver: mpsc::UnboundedReceiver<Observation>,
+    /// The name of each node. Nodes are identified by their index in this list.
     names: Vec<String>,
+    /// The nodes that are still expected to observe changes.
     running: BTreeSet<usize>,
     step_start: Instant,
     changes: BTreeMap<Change, Observers>,
@@ -127,6 +130,11 @@ impl Observations {
             self.handle(&observation);
         }
 
+        self.conclude_step(kind, members, limit)
+    }
+
+    /// Returns the times of the awaited events, and prints whether observations are missing.
+    fn conclude_step(&self, kind: &'static str, members: &[String], limit: Duration) -> Times {
         let observed: Vec<_> =
             members.iter().filter_map(|member| self.changes.get(&Change::new(kind, member))).collect();
         let first = observed.iter().map(|observers| self.time_in_step(observers.first)).min();
@@ -137,6 +145,7 @@ impl Observations {
             self.output.timed(limit, format_args!("timed out with {missing} observations missing"));
             return Times { first, all: None };
         }
+        // Events that were not printed individually get one line for all of them.
         if let Some(last) = last
             && self.is_too_numerous(kind)
         {
@@ -161,6 +170,7 @@ impl Observations {
         self.expected_observers(member) - observers.map_or(0, |observers| observers.nodes.len())
     }
 
+    /// Prints an event as JSON, and records the change that it reports.
     fn handle(&mut self, observation: &Observation) {
         if !self.running.contains(&observation.node) {
             return;
@@ -190,7 +200,8 @@ impl Observations {
         self.record(observation, change, &summary, &detail);
     }
 
-    /// Handles a snapshot, which replaces events when a subscriber falls behind.
+    /// Handles a snapshot, which replaces events when a subscriber falls behind. The missed events are inferred from
+    /// each member's state.
     fn handle_snapshot(&mut self, observation: &Observation, view: &View) {
         for member in view.all() {
             let mut kinds = vec![match member.state {
@@ -198,6 +209,7 @@ impl Observations {
                 MemberState::Dead => "dead",
                 MemberState::Left => "left",
             }];
+            // Members start without metadata, so a member that has some has been updated.
             if !member.meta.is_empty() {
                 kinds.push("updated");
             }
@@ -212,7 +224,8 @@ impl Observations {
     /// Records that a node observed a change. Prints a line for the first observer and for the last.
     fn record(&mut self, observation: &Observation, change: Change, summary: &str, detail: &str) {
         let Observation { node, time, .. } = *observation;
-        if self.names[node] == change.member {
+        let is_about_observer = self.names[node] == change.member;
+        if is_about_observer {
             return;
         }
         let expected = self.expected_observers(&change.member);

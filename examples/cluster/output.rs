@@ -21,7 +21,9 @@ pub(crate) struct Step {
 
 /// One node's record of the death of a member. The times count from the start of the step.
 pub(crate) struct Death {
+    /// The index of the node that has this record.
     pub(crate) node: usize,
+    /// The suspicion that led to the death.
     pub(crate) accusation: Accusation,
     pub(crate) accused_after: Duration,
     pub(crate) dead_after: Duration,
@@ -130,7 +132,8 @@ impl Output {
         }
     }
 
-    /// Prints a table row. The middle rows of a long table are omitted.
+    /// Prints row `index` of a table that has `rows` rows. A long table shows only `SMALL_CLUSTER` rows, half from
+    /// its start and half from its end.
     fn row(self, index: usize, rows: usize, text: &str) {
         let first_omitted = SMALL_CLUSTER / 2;
         let omitted = rows.saturating_sub(SMALL_CLUSTER);

@@ -15,15 +15,18 @@ use crate::workers::{Artifact, Build, BuildError, Progress, Spec};
 const BUILD_TIMEOUT: Duration = Duration::from_secs(3600);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
+/// Submits a build on behalf of an HTTP client.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub(crate) struct Submit {
     pub(crate) spec: Spec,
+    /// Receives the progress lines.
     pub(crate) client: mpsc::Sender<String>,
     /// Separate from `client`, because a progress line can still be on its way when a build is cancelled.
     pub(crate) last_line: oneshot::Sender<String>,
 }
 
+/// Cancels the build with this ID.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(json)]
@@ -51,12 +54,13 @@ impl Handler<Submit> for Dispatcher {
 
     fn handle(&mut self, Submit { spec, client, last_line }: Submit, _: &mut Context<Self>) -> Self::Result {
         let (cancel, cancelled) = oneshot::channel();
+        // Forget the builds that have ended.
         self.builds.retain(|_, build| !build.is_closed());
         self.builds.insert(spec.id, cancel);
 
         let build = dispatch(self.node.clone(), self.services.clone(), spec, client.clone());
         Box::pin(async move {
-            // Dropping `build` ends its address, which stops the worker.
+            // Dropping `build` ends the address to which the worker reports its progress, and that stops the worker.
             let outcome = tokio::select! {
                 result = build => result.unwrap_or_else(|error| format!("failed: {error}")),
                 _ = cancelled => "cancelled".into(),
@@ -97,6 +101,7 @@ async fn dispatch(
         match response {
             Ok(Ok(Artifact(bytes))) => return Ok(format!("done {} bytes", bytes.len())),
             Ok(Err(BuildError::Compile(error))) => return Ok(format!("failed: {error}")),
+            // The build has not started, so it is retried without telling the client.
             Err(error) if !error.is_outcome_unknown() => {}
             // The client has not cancelled this build, so the two replicas have lost contact.
             Ok(Err(BuildError::Cancelled)) | Err(AskError::NotSent(_)) => {

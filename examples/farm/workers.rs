@@ -17,6 +17,13 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 /// An artifact must fit into a message.
 const MAX_ARTIFACT_SIZE: usize = 16 << 20;
 
+/// The number of builds that the async worker runs concurrently.
+const ASYNC_SLOTS: usize = 4;
+
+/// The number of threads of the blocking worker. Each runs one build at a time.
+const SYNC_THREADS: usize = 2;
+
+/// Describes a simulated build, which takes `steps` steps and produces an artifact of `size` bytes.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Spec {
     pub(crate) id: u64,
@@ -49,14 +56,15 @@ pub(crate) struct Progress(pub(crate) String);
 
 /// Starts this replica's workers, and registers each under the name of its platform.
 pub(crate) fn start(node: &Cluster, services: &Services) -> Result<(), ServicesError> {
-    let worker = Worker { node: node.clone(), slots: Rc::new(Semaphore::new(4)) };
+    let worker = Worker { node: node.clone(), slots: Rc::new(Semaphore::new(ASYNC_SLOTS)) };
     services.register::<Build>("linux", worker.start())?.detach();
 
     let worker = SyncWorker { node: node.clone(), runtime: Handle::current() };
-    services.register::<Build>("arm", SyncArbiter::start(2, move || worker.clone()))?.detach();
+    services.register::<Build>("arm", SyncArbiter::start(SYNC_THREADS, move || worker.clone()))?.detach();
     Ok(())
 }
 
+/// A worker whose steps are asynchronous. The dispatcher cancels a build by ending its `progress` address.
 struct Worker {
     node: Cluster,
     slots: Rc<Semaphore>,

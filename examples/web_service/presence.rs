@@ -68,7 +68,8 @@ pub(crate) async fn connect(
     Ok(response)
 }
 
-/// Pings the client until it stops answering or closes the socket. Returns the client's reason.
+/// Pings the client until it stops answering or closes the socket. Returns the client's reason for closing, or
+/// `None` after a timeout or a socket error.
 async fn keep_alive(mut socket: Session, mut frames: MessageStream) -> Option<CloseReason> {
     let mut pings = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
     let mut deadline = Instant::now() + PONG_TIMEOUT;
@@ -89,6 +90,7 @@ async fn keep_alive(mut socket: Session, mut frames: MessageStream) -> Option<Cl
     }
 }
 
+/// Forwards the announcements to the client.
 async fn relay(
     mut socket: Session,
     mut announcements: Receiver<TopicEvent<Announcement>>,
