@@ -15,6 +15,9 @@
 //! | stream preamble | [`stream`] |
 //! | packets over TCP | [`packet_stream`] |
 //! | capabilities of each format | [`Wire`] |
+//!
+//! A *push/pull* is the exchange of the full membership state between two nodes. Each member of that state is
+//! encoded as a [`Remembered`] record.
 
 use bytes::Bytes;
 use rand::Rng;
@@ -141,16 +144,16 @@ impl Wire {
         }
 
         match (tags, meta) {
-            // If both are set, the metadata wins, unless it is empty.
-            (tags, Some(meta)) if !meta.is_empty() || tags.is_none() => {
-                let tags = hashicorp::tags_of_meta(&meta);
-                (Some(tags), Some(meta))
-            }
-            (Some(tags), _) => {
+            // The tags replace the metadata only if no metadata is given, or if it is empty.
+            (Some(tags), meta) if meta.as_ref().is_none_or(Bytes::is_empty) => {
                 let meta = hashicorp::tags_as_meta(&tags);
                 (Some(tags), Some(meta.into()))
             }
-            (None, _) => (None, None),
+            (_, Some(meta)) => {
+                let tags = hashicorp::tags_of_meta(&meta);
+                (Some(tags), Some(meta))
+            }
+            (_, None) => (None, None),
         }
     }
 
@@ -158,6 +161,7 @@ impl Wire {
     pub fn words_len(self, tags: &Tags, meta: &[u8]) -> usize {
         match self {
             Self::Native => meta_len(meta, tags),
+            // In this format, the metadata already contains the tags.
             Self::HashiCorp => meta.len(),
         }
     }

@@ -102,7 +102,8 @@ impl Bundler {
 pub struct Bundle(Bytes);
 
 impl Bundle {
-    /// Creates a bundle that contains a single message.
+    /// Creates a bundle that contains a single message. The bundle is empty if `kind` exceeds [`MAX_KIND`] bytes,
+    /// or if `payload` exceeds 65,535 bytes.
     pub fn of(kind: &str, payload: &[u8]) -> Self {
         let mut bundler = Bundler::default();
         bundler.push(kind, payload, usize::MAX);
@@ -189,9 +190,10 @@ impl<'a> Iterator for BundleParts<'a> {
         }
 
         let bundle_len = self.bundle.len();
-        let can_share =
+        let can_share_buffer =
             bundle_len <= MAX_SHARED_LEN || part.payload.len() >= bundle_len / SMALL_PAYLOAD_RATIO;
-        let payload = if can_share {
+        // A slice keeps the whole bundle alive, so a small payload of a large bundle is copied instead.
+        let payload = if can_share_buffer {
             self.bundle.slice_ref(part.payload)
         } else {
             Bytes::copy_from_slice(part.payload)

@@ -27,7 +27,10 @@ pub const BLOCK_HEAD: usize = 8;
 /// The bit of a block's compressed length that marks the block as stored uncompressed.
 const STORED: u32 = 1 << 31;
 
-/// Maximum size of a compressed block, in bytes.
+/// Compression is used only if it saves more than the original size divided by this number.
+const MIN_SAVING_DIVISOR: usize = 16;
+
+/// Maximum size of a block on the wire, in bytes. This exceeds LZ4's worst-case output for [`BLOCK`] bytes.
 const MAX_PACKED: usize = BLOCK + BLOCK / 128 + 64;
 
 /// Compresses `body` and appends the result to `out`. Returns `true` on success.
@@ -55,7 +58,7 @@ fn compress_block(body: &[u8], out: &mut Vec<u8>) -> Option<usize> {
     let start = out.len();
     out.resize(start + block::get_maximum_output_size(body.len()), 0);
 
-    let useful_limit = body.len() - body.len() / 16;
+    let useful_limit = body.len() - body.len() / MIN_SAVING_DIVISOR;
     match block::compress_into(body, &mut out[start..]) {
         // The receiver would reject a block that exceeds `MAX_RATIO`.
         Ok(len) if len < useful_limit && len * MAX_RATIO >= body.len() => {
@@ -98,6 +101,7 @@ fn decompress_block(packed: &[u8], len: usize, out: &mut Vec<u8>) -> Result<(), 
 pub fn pack_block(body: &[u8], out: &mut Vec<u8>) -> bool {
     let body = &body[..body.len().min(BLOCK)];
     let start = out.len();
+    // The header is filled in last, when the compressed length is known.
     out.extend_from_slice(&[0; BLOCK_HEAD]);
 
     let compressed_len = compress_block(body, out);

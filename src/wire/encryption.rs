@@ -21,6 +21,10 @@
 //! The derivation of a stream key includes the cluster label. It also includes the instance ID and counter of
 //! each end. A recorded stream therefore cannot be replayed or used with another label. A stream is split
 //! into records. Each direction numbers its records separately, and a record's number is its nonce.
+//!
+//! The instance ID and counter that one end contributes are its [`KeyShare`], also called its *half*. The
+//! initiator sends its share in an [`Opening`], together with the key ID. The encryption header of a packet
+//! has the same three fields, so it is encoded as an [`Opening`] too.
 
 use std::cmp::Reverse;
 
@@ -284,7 +288,8 @@ impl Encryption {
     /// header and the tag.
     ///
     /// `is_addressed` is whether the packet was encrypted for one receiver. The encryption header starts at
-    /// offset `header_len`. `list_members` enumerates the instance IDs of the members.
+    /// offset `header_len`. `list_members` enumerates the instance IDs of the members. It is called only when
+    /// replay windows must be evicted, because the windows of members are kept.
     ///
     /// # Errors
     /// Returns [`WireError::Sealed`] if the packet's key is not installed, and [`WireError::Seal`] if
@@ -312,6 +317,7 @@ impl Encryption {
             return Err(WireError::Replayed);
         }
 
+        // The cached key is outdated if the sender has switched to another cluster key.
         let packet_key = match known_sender {
             Some(sender) if sender.key_id == key_id => sender.packet_key.clone(),
             _ => cluster_key.derive_packet_key(sender_instance).ok_or(WireError::Seal)?,
@@ -328,11 +334,13 @@ impl Encryption {
             return Err(WireError::Seal);
         }
 
+        // The counter is recorded only now, so that a forged packet cannot advance the replay window.
         self.record_packet(sender_instance, counter, key_id, packet_key, list_members);
         Ok(PacketOrigin { by: sender_instance, addressed: is_addressed })
     }
 
-    /// Enters an authenticated packet in its sender's replay window, and caches the packet's key.
+    /// Enters an authenticated packet in its sender's replay window, and caches the packet's key. The first packet
+    /// of a sender may evict the windows of other senders.
     #[inline]
     fn record_packet(
         &mut self,
@@ -361,8 +369,8 @@ impl Encryption {
         self.senders.insert(sender_instance, Sender { key_id, packet_key, window, last_used });
     }
 
-    /// Returns whether the packet was encrypted for the instance `receiver`. Does not update the replay
-    /// window.
+    /// Returns whether the packet was encrypted for the instance `receiver`. If so, the packet is decrypted in
+    /// place. Does not update the replay window.
     pub(super) fn is_for(&self, receiver: u64, header_len: usize, packet: &mut [u8]) -> bool {
         self.try_open_as(receiver, header_len, packet) == Some(true)
     }
@@ -388,6 +396,7 @@ impl Encryption {
     /// Limits the number of replay windows for senders outside the cluster. If there are too many, evicts the
     /// least recently used windows.
     fn evict_unknown_senders(&mut self, list_members: impl FnOnce(&mut dyn FnMut(u64))) {
+        // Enumerating the members is expensive, so this check relies on their count at the last eviction.
         if self.senders.len() < self.member_senders + MAX_UNKNOWN_SENDERS {
             return;
         }

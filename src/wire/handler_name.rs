@@ -63,6 +63,7 @@ impl<'a> HandlerName<'a> {
         }
 
         let kind = text[digit_count..].strip_prefix(DELIMITER)?;
+        // `write` produces neither leading zeros nor a prefix for the number 0.
         let is_canonical = digit_count > 0 && !text.starts_with('0');
         is_canonical.then_some(Self { kind, number })
     }
@@ -89,10 +90,12 @@ impl<'a> HandlerName<'a> {
         if self.number == 0 { self.kind.as_bytes() } else { self.write_numbered(buffer) }
     }
 
+    /// Writes a delimiter, the number in hexadecimal, another delimiter and the `KIND`. The number must not be 0.
     fn write_numbered(self, buffer: &mut NameRoom) -> &[u8] {
         // This runs for every message, and `write!` would take several times as long.
         let digit_count = self.number.ilog2() as usize / 4 + 1;
-        for (position, digit) in buffer[1..=digit_count].iter_mut().rev().enumerate() {
+        let digits = &mut buffer[1..=digit_count];
+        for (position, digit) in digits.iter_mut().rev().enumerate() {
             let nibble = (self.number >> (4 * position)) as usize % 16;
             *digit = HEX_DIGITS[nibble];
         }

@@ -115,6 +115,7 @@ fn decode_tags(mut rest: &[u8]) -> Result<Tags, WireError> {
 /// because it borrows from temporary buffers.
 fn with_member_record(alive: &Alive, write: impl FnOnce(MemberRecord<'_>)) {
     let (octets, octet_count) = ip_octets(alive.addr);
+    // Existing metadata is sent unchanged, for the reason that `decode_alive` gives.
     let encoded_tags;
     let meta = if alive.meta.is_empty() {
         encoded_tags = tags_as_meta(&alive.tags.unpack());
@@ -197,6 +198,7 @@ pub fn encoded(message: &Message) -> Result<Vec<u8>, DoesNotFit> {
             let (message_kind, payload) = direct.parts.parts().next().unwrap_or_default();
             write_user_message(message_kind, &payload, &mut out)?;
         }
+        // This format has neither bundles of several messages nor flow control.
         Message::Direct(_) | Message::Wait(_) => return Err(DoesNotFit),
     }
     Ok(out)
@@ -262,6 +264,7 @@ pub fn decode(bytes: &[u8]) -> Result<Message, WireError> {
             evidence: Evidence::Hearsay,
         }),
         RawMessage::Dead { node, incarnation, from } => {
+            // A member that reports its own death has left.
             let evidence = if node == from { Evidence::Announced } else { Evidence::Hearsay };
             let reporter = decode_id(from)?;
             let id = decode_id(node)?;

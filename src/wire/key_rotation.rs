@@ -97,6 +97,7 @@ impl RotationStatus {
             RotationCommand::Hear(label) => self.label == *label || self.hears.contains(label),
             RotationCommand::Say(label) => self.label == *label,
             RotationCommand::HearOnly(label) => self.label == *label && self.hears.is_empty(),
+            // The modes are ordered by strictness, and a stricter mode also satisfies the command.
             RotationCommand::Seal(mode) => self.sealing >= *mode,
         }
     }

@@ -27,6 +27,11 @@
 //! both directions:
 //!   length 6 why                                      close, with a refusal code
 //! ```
+//!
+//! [`Frame`] and [`read`] cover the frames of version 1. The frames of later versions have types of their own:
+//! [`FlowControl`], [`ClockFrame`], [`TypeFrame`] and [`TraceFrame`]. The `read` function of such a type returns
+//! `None` for any other frame, so a receiver tries them in turn. [`MessageFrame`] covers the application messages
+//! of all versions, and [`Frame::Message`] is encoded and decoded through it.
 
 use self::message_frame::{BROADCAST, ONE_WAY, REQUEST_WITHIN};
 use super::message::{MAX_KIND, Receipt};
@@ -364,6 +369,7 @@ fn read_message(code: u8, fields: &[u8]) -> Result<Frame<'_>, WireError> {
         DeliveryMode::OneWay => MessageKind::Tell(frame.name_text()?),
         DeliveryMode::RequestWithin(timeout) => MessageKind::Ask(frame.name_text()?, timeout),
         DeliveryMode::Broadcast => MessageKind::Broadcast,
+        // `read` does not pass this frame's code, because `Frame` has no variant for it.
         DeliveryMode::RequestUntil(_) => return Err(WireError::Kind),
     };
     Ok(Frame::Message { lane: frame.lane, number: frame.number, what: message_kind, payload: frame.payload })

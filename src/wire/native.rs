@@ -125,8 +125,8 @@ fn validate_confirmations(names: [&str; Dead::MAX_CONFIRMATIONS]) -> Result<Vec<
 #[derive(Clone, Copy, Encode, BorrowDecode)]
 struct WireEvidence {
     kind: u8,
-    /// For a failed probe (kind 0): the flags below, the number of helpers, and the number of nacks. All zero
-    /// for the other kinds.
+    /// For a failed probe (kind 0): the flags below, the number of helpers, and the number of nacks. A *helper* is
+    /// a member that was asked to ping the target indirectly. All zero for the other kinds.
     details: [u8; 3],
 }
 
@@ -171,6 +171,7 @@ impl From<WireEvidence> for Evidence {
     fn from(wire: WireEvidence) -> Self {
         let [flags, helpers, nacks] = wire.details;
         match wire.kind {
+            // `Silent` is encoded with a nack from every helper, so the two numbers are equal.
             0 if flags & SILENT != 0 => Self::Silent { helpers: nacks },
             0 => {
                 Self::NoAnswer { direct: flags & DIRECT != 0, helpers, nacks, healthy: flags & HEALTHY != 0 }
@@ -253,6 +254,7 @@ impl WireAlive<'_> {
             WireTags::Incoming(tags) if tags.len() + self.meta.len() <= MAX_META => {
                 PackedTags::from_wire(tags)
             }
+            // The tags and metadata are too large. `Outgoing` does not occur in a decoded value.
             _ => None,
         };
 
@@ -387,6 +389,7 @@ impl WireMessage<'_> {
     fn validate(self) -> Result<Message, WireError> {
         let message = match self {
             Self::Ping { seq, target, from } => {
+                // A ping with an empty target name is meant for any node.
                 let target = target.validate_optional()?.unwrap_or_else(NodeId::anybody);
                 Message::Ping(Ping { seq, target, from: from.validate()? })
             }

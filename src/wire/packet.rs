@@ -5,6 +5,9 @@
 //! The *label* is the cluster's name: nodes with different labels ignore each other. To *seal* means to
 //! encrypt and authenticate. An *instance ID* is a random number that distinguishes the restarts of a node.
 //! See [`header`] for the layout of a packet.
+//!
+//! With the HashiCorp format, [`PacketCodec`] passes packets on to a [`HashiCorpCodec`]. The rest of each such
+//! method handles the native format.
 
 use self::header::{ADDRESSED, CHECKSUM, COMPRESSED, CRC, Envelope, PacketHeader, SEALED, strip_checksum};
 use super::encryption::{Encryption, Opening, PacketOrigin, SEAL_HEAD, TAG};
@@ -138,6 +141,7 @@ impl PacketCodec {
         let reserved_label_len = labels.longest().max(SPARE_LABEL);
         let body_overhead = match &hashicorp {
             Some(hashicorp) => hashicorp.overhead(),
+            // An encrypted packet has no checksum, and its overhead is the larger one.
             None if keyring.is_some() => SEAL_HEAD + TAG,
             None if config.packet_checksum => CRC,
             None => 0,
@@ -337,8 +341,9 @@ impl PacketCodec {
             return self.open_sealed(local_instance, key, None);
         }
 
+        let no_flags = 0;
         let mut preamble = Vec::new();
-        self.envelope.write(0, &mut preamble);
+        self.envelope.write(no_flags, &mut preamble);
         StreamPreamble::Plain(preamble)
     }
 
@@ -411,6 +416,7 @@ impl PacketCodec {
         if !self.labels.hears(header.label) {
             return Err(WireError::Label);
         }
+        // A stream has either no flags, or only `SEALED`.
         match header.flags {
             0 if self.requires_seals() => Err(WireError::Unsealed),
             0 => Ok(false),

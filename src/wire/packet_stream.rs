@@ -71,6 +71,7 @@ impl Greeting {
     /// otherwise maps the dialler to the IP address that it advertises.
     pub fn passed_a_proxy(&self, observed: SocketAddr) -> bool {
         let has_advertised_ip = observed.ip() == self.addr.ip();
+        // If the dialler has not reported its socket's address, only the IP address can be compared.
         let Some(source) = self.source else { return !has_advertised_ip };
 
         let has_same_port = source.port() == observed.port();

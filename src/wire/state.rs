@@ -7,6 +7,9 @@
 //! [`State::begin`] decodes the header, [`Unchecked::check`] validates the member records in batches, and
 //! [`State::next_member`] then returns the members one by one. The members of a received state stay encoded
 //! until they are needed, so a 20 MiB state uses only 20 MiB of memory.
+//!
+//! The decoding functions return nested results. The outer error always means malformed input. The inner error is
+//! a regular outcome: the peer's [`Refusal`], or a validation that has not finished yet.
 
 use std::collections::VecDeque;
 use std::mem::take;
@@ -37,6 +40,7 @@ pub struct State {
     pub header: StateHeader,
     /// The application's state.
     pub user: Bytes,
+    /// The sender's request for only a part of the receiver's state, if there is one.
     question: Option<Question>,
     wire: Wire,
     /// All encoded member records.
@@ -79,7 +83,8 @@ const TYPICAL_RECORD_LEN: usize = 48;
 pub struct Unchecked {
     state: State,
     /// The sender's address. Some wire formats do not identify the sender, so its member record is found by
-    /// this address. Port 0 matches any port.
+    /// this address. Port 0 matches any port. `None` if there is no search, because the header names the sender
+    /// or because several members have matched.
     sender_addr: Option<SocketAddr>,
     /// The byte offset of the next member record to validate.
     offset: usize,
@@ -141,11 +146,14 @@ impl Unchecked {
             self.offset += record_len;
             self.remaining -= 1;
 
+            // A record that this library cannot represent stays in the sequence, and `next_member` skips it.
             let Some(member) = member else { continue };
             if is_known(&member) {
                 // A known record ends the sequence of unknown records, and is not queued itself.
                 self.queue_unknown_records(record_start);
             }
+
+            // A known record may still be the sender's, or have this node's name.
             self.identify_sender(&member);
             if member.alive.id.name() == local_name && self.state.namesakes.len() < MAX_NAMESAKES {
                 self.state.namesakes.push(member);
@@ -239,13 +247,15 @@ impl State {
         Self::head(&header, known_len)
     }
 
-    /// Encodes a state that includes a [`Question`]. Returns three buffers, which must be sent in order.
+    /// Encodes a state that includes a [`Question`]. Returns three buffers, which must be sent in order: the header,
+    /// the members, and the question, which takes the position of the application state.
     ///
     /// Only [`Question::Wanted`] includes the application state. [`Question::Summary`] and
     /// [`Question::Wanted`] require a peer that supports [version 3](Wire::has_version_3).
     pub fn asking(local: OwnBytes, question: Question, user: &[u8]) -> [Bytes; 3] {
         let OwnBytes { header, members } = local;
         let (step, tail) = match question {
+            // This question is marked by the header's flags, and the other two by a `SyncStep`.
             Question::Known(known) => {
                 let encoded_header = Self::head_asking_for_rest(&header, known.len());
                 return [encoded_header.into(), members, known];
@@ -316,6 +326,7 @@ impl State {
         let DecodedReply { reply, step, consumed: header_len } = native::decode_reply_with_step(&bytes)?;
         let mut header = match reply {
             Ok(header) => header,
+            // Nothing may follow a refusal.
             Err(_) if header_len < bytes.len() => return Err(WireError::Trailing),
             Err(refusal) => return Ok(Err(refusal)),
         };
@@ -325,12 +336,14 @@ impl State {
         let question = match step {
             Some(SyncStep::Summary) => Some(Question::Summary(take(&mut user))),
             Some(SyncStep::Wanted) => Some(Question::Wanted(split_wanted_names(&mut user)?)),
+            // Here `tentative` only marks the question (see `head_asking_for_rest`), so the flag is cleared.
             None if header.tentative && !header.join => {
                 header.tentative = false;
                 Some(Question::Known(take(&mut user)))
             }
             None => None,
         };
+        // The length on the wire has included the question.
         header.user_len = user.len() as u32;
 
         let mut unchecked = Unchecked::new(Wire::Native, header, members, user);

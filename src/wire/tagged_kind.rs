@@ -50,7 +50,7 @@ pub fn tag(kind: &str, message: &Shape) -> Option<String> {
 /// Returns `kind` with its fingerprint removed. Returns `kind` unchanged if it has no fingerprint.
 pub fn untag(kind: &str) -> &str {
     match kind.len().checked_sub(SUFFIX_LEN) {
-        Some(end @ 1..) if kind.as_bytes()[end] == MARK => &kind[..end],
+        Some(mark_offset @ 1..) if kind.as_bytes()[mark_offset] == MARK => &kind[..mark_offset],
         _ => kind,
     }
 }

@@ -30,7 +30,8 @@ enum Received {
 }
 
 impl ReplayWindow {
-    /// Returns whether `counter` has not been received yet and is not older than the window.
+    /// Returns whether `counter` has not been received yet and is not older than the window. `u64::MAX` is
+    /// always rejected; a sender counts up from 1, and does not reach that value in practice.
     pub fn is_new(&self, counter: u64) -> bool {
         let is_new = match &self.received {
             Received::None => true,
@@ -46,6 +47,7 @@ impl ReplayWindow {
             Received::Several(counters) if counter.saturating_sub(counters.highest()) < WINDOW => {
                 counters.mark_seen(counter);
             }
+            // Two values now share the window, so it needs a bitmap.
             Received::One(previous) if counter.saturating_sub(*previous) < WINDOW => {
                 let mut counters = Counters::new(*previous);
                 counters.mark_seen(*previous);

@@ -200,6 +200,7 @@ impl HashiCorpEncryption {
         if !is_decrypted {
             return Err(WireError::Sealed);
         }
+        // The nonce is remembered only now, so that forged messages cannot evict the nonces of real ones.
         self.remember_nonce(nonce);
 
         if version == EncryptionVersion::Bare as u8 { Ok(body) } else { strip_padding(body) }

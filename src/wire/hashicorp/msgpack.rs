@@ -197,6 +197,7 @@ impl Scanner {
             let mut rest = &bytes[self.offset..];
             let content = match read_value_header(&mut rest) {
                 Ok(content) => content,
+                // The header is incomplete, so at least one more byte is needed.
                 Err(WireError::Truncated) => return Ok(1),
                 Err(error) => return Err(error),
             };

@@ -271,6 +271,7 @@ fn write_body(content: &[u8], body: &mut Vec<u8>) -> Result<(), WireError> {
     let mut has_dropped_message = false;
     let result = each_message(messages, |message| {
         let count = &mut body[0];
+        // A body has one byte for the count, and two bytes for each length.
         if usize::from(*count) < MAX_PARTS
             && let Ok(len) = u16::try_from(message.len())
         {
@@ -284,6 +285,7 @@ fn write_body(content: &[u8], body: &mut Vec<u8>) -> Result<(), WireError> {
 
     let count = body[0];
     if count == 0 {
+        // Without a decoding error, every message was too long, or a compound message was empty.
         return Err(result.err().unwrap_or(WireError::TooLong));
     }
     if result.is_err() || has_dropped_message {

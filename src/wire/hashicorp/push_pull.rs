@@ -56,6 +56,7 @@ impl PushPullHeader {
     pub fn read(rest: &mut &[u8]) -> Result<Self, WireError> {
         let mut header = Self::default();
         read_fields(rest, |key, rest| {
+            // The encoding is remembered, so that `write` reproduces the same bytes.
             header.old |= is_unsigned(rest);
             match key {
                 b"Join" => store(&mut header.join, read_bool(rest)),

@@ -80,6 +80,7 @@ impl Extent {
                 self.stage = Stage::End { message_len: encrypted_len.saturating_add(ENCRYPTED_HEADER_LEN) };
             }
             kind::PING | kind::ACK | kind::PUSH_PULL | kind::USER | kind::COMPRESS | kind::ERROR => {
+                // Scan the one value that follows the kind byte.
                 self.scanner = Scanner { offset: 1, remaining_values: 1 };
                 self.stage = Stage::FirstValue { message_kind };
             }
@@ -114,6 +115,7 @@ impl Extent {
     fn scan_members(&mut self, user_state_len: usize, bytes: &[u8]) -> Result<usize, WireError> {
         let missing = self.scanner.advance(bytes)?;
         if missing > 0 {
+            // The application state follows the members, so it is missing too.
             return Ok(missing.saturating_add(user_state_len));
         }
 

@@ -93,6 +93,7 @@ impl<'a> MessageFrame<'a> {
             DeliveryMode::RequestUntil(_) => (REQUEST_UNTIL, name_field_len + size_of::<u64>()),
             DeliveryMode::Broadcast => (BROADCAST, 0),
         };
+        // The length prefix does not count itself.
         let len = (FIXED_FIELDS - LENGTH + variable_fields_len + payload_len) as u32;
 
         let mut fixed = [0; FIXED_FIELDS];

@@ -16,6 +16,9 @@ mod bounds;
 /// Maximum memory, in bytes, that a payload may require.
 const MAX_MEMORY: usize = 1 << 30;
 
+/// Maximum number of list and map elements that a payload of any size may declare.
+const MAX_ELEMENTS: usize = 1 << 30;
+
 /// The number of list and map elements that a payload may declare for each of its bytes, before rounding.
 const MAX_ELEMENTS_PER_BYTE: usize = 16;
 
@@ -67,11 +70,12 @@ pub fn decode_payload<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError>
 
 /// Decodes a value within the limits of [`decode_payload`], and returns it with the number of bytes consumed.
 fn read_payload<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usize), DecodeError> {
+    // Round the element limit up to the next of four steps.
     let max_elements = match bytes.len() * MAX_ELEMENTS_PER_BYTE {
         0..=0x1_0000 => 0x1_0000,
         0x1_0001..=0x10_0000 => 0x10_0000,
         0x10_0001..=0x100_0000 => 0x100_0000,
-        _ => MAX_MEMORY,
+        _ => MAX_ELEMENTS,
     };
 
     // bincode's limit is part of the decoder's type, so each further limit would compile `T`'s decoder again.
@@ -116,9 +120,10 @@ pub fn diagnose<T: DeserializeOwned>(bytes: &[u8]) -> Result<Option<Unreadable>,
         Ok((_, consumed)) if consumed == bytes.len() => Ok(None),
         // A type whose `Deserialize` reads no bytes is only meant to be sent, so it is not reported.
         Ok((_, 0)) => Ok(None),
-        Ok(_) => Ok(Some(Unreadable::Uneven)),
+        // The type has read fewer bytes than it wrote, or has tried to read more.
+        Ok(_) | Err(DecodeError::UnexpectedEnd { .. }) => Ok(Some(Unreadable::Uneven)),
+        // The type has called a method that bincode does not support, such as `deserialize_any`.
         Err(DecodeError::Serde(_)) => Ok(Some(Unreadable::Undescribed)),
-        Err(DecodeError::UnexpectedEnd { .. }) => Ok(Some(Unreadable::Uneven)),
         Err(DecodeError::OtherString(message)) => Err(message),
         Err(_) => Ok(None),
     }

@@ -123,6 +123,7 @@ fn decode_ids(bytes: &[u8]) -> Result<BroadcastIds, WireError> {
         if name.is_empty() {
             rest = &rest[name_len..];
         } else {
+            // A `WireId` begins with its name, so decode again from the same position.
             let (origin, origin_len) = decode_prefix::<WireId<'_>>(rest)?;
             current_origin = Some(origin.validate()?);
             rest = &rest[origin_len..];

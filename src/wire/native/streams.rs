@@ -3,6 +3,9 @@
 //!
 //! Each private `Wire..` type defines the layout of one public type, where its fields are documented. The
 //! order of fields and variants is part of the wire format.
+//!
+//! In the names of functions, an *order* is a key rotation command, and a *standing* is the status that answers
+//! it. A *reply* is the start of a push/pull message: either a header or a refusal.
 
 use bincode::{BorrowDecode, Encode};
 use zeroize::Zeroizing;
@@ -331,6 +334,7 @@ pub(in crate::wire) fn encode_reply_with_step(
     append(wire, out);
 }
 
+/// Combines the header's `join` and `tentative` flags and the sync step into the one byte that encodes them.
 fn exchange_type(header: &StateHeader, step: Option<SyncStep>) -> u8 {
     match step {
         Some(SyncStep::Summary) => SUMMARY,
@@ -345,7 +349,7 @@ fn exchange_type(header: &StateHeader, step: Option<SyncStep>) -> u8 {
 /// Decodes a push/pull header or a refusal, and returns it with the number of bytes consumed.
 ///
 /// # Errors
-/// Returns a [`WireError`] if the input is malformed.
+/// Returns a [`WireError`] if the input is malformed, or if it is a step of a differential sync.
 pub fn decode_reply(bytes: &[u8]) -> Result<(Result<StateHeader, Refusal>, usize), WireError> {
     let DecodedReply { reply, step, consumed } = decode_reply_with_step(bytes)?;
     if step.is_some() {

@@ -98,9 +98,10 @@ impl Schema {
     /// response fails to decode only after the handler has run.
     pub fn against(&self, served: &Self) -> Mismatch {
         let Comparison { refused, mut harmless } = compare(&self.message, &served.message);
-        let message = json_difference(&self.message, &served.message)
-            .or_else(|| carried_json_difference(&self.message, &served.message))
-            .or(refused);
+        // A mix of JSON and bincode takes precedence, because it is the cause of any differences in the fields.
+        let format_difference = json_difference(&self.message, &served.message)
+            .or_else(|| carried_json_difference(&self.message, &served.message));
+        let message = format_difference.or(refused);
 
         // For the result, the handler is the writer.
         let result = compare_shapes(&served.result, &self.result, &[], Placement::Inner, &mut harmless).err();
@@ -119,7 +120,8 @@ fn json_difference(written: &Shape, read: &Shape) -> Option<Difference> {
     Some(Difference::Encoding { name: ROOT_NAME.to_owned(), written: written.into(), read: read.into() })
 }
 
-/// Applies [`json_difference`] to the messages that two enums carry after a header, as a topic's publication does.
+/// Applies [`json_difference`] to the application's messages inside two wrapper enums. A topic sends each published
+/// message in such an enum.
 fn carried_json_difference(written: &Shape, read: &Shape) -> Option<Difference> {
     json_difference(carried_message(written)?, carried_message(read)?)
 }
@@ -137,7 +139,7 @@ fn format_of(shape: &Shape) -> Option<&'static str> {
     match shape {
         Shape::Unknown => None,
         Shape::Fields(fields) => match &fields[..] {
-            [(name, _), _] if **name == *JSON_MARKER => Some("JSON"),
+            [(name, _marker), _text] if **name == *JSON_MARKER => Some("JSON"),
             // A struct around one value has the same bytes, and may replace that value in a deploy.
             [(_, content)] => format_of(content),
             _ => Some("bincode"),
@@ -232,6 +234,7 @@ fn compare_shapes(
     let written = FlatShape::new(written);
     let read = FlatShape::new(read);
 
+    // Compare the values in pairs, until one of the types has no more values.
     let mut written_rest = &written.values[..];
     let mut read_rest = &read.values[..];
     while let Some(written_value) = written_rest.first()
@@ -241,9 +244,9 @@ fn compare_shapes(
 
         if *written_value.shape == Shape::Unknown || *read_value.shape == Shape::Unknown {
             // One unknown value can stand for several values of the other type, so skip the whole field.
-            let depth = written_value.path.len().min(read_value.path.len());
-            written_rest = skip_field(written_rest, depth);
-            read_rest = skip_field(read_rest, depth);
+            let field_depth = written_value.path.len().min(read_value.path.len());
+            written_rest = skip_field(written_rest, field_depth);
+            read_rest = skip_field(read_rest, field_depth);
             continue;
         }
 
@@ -255,10 +258,11 @@ fn compare_shapes(
     }
 
     let Some(difference) = leftover_difference(written_rest, read_rest, parent) else { return Ok(()) };
+    // A missing or extra last field breaks every message (`AlwaysLast`), or shifts the data after it (`Inner`).
     if placement != Placement::LastIfPresent {
         return Err(difference);
     }
-    // Only the affected messages are rejected.
+    // Only the messages that contain the value fail to decode.
     harmless.push(difference);
     Ok(())
 }
@@ -290,6 +294,7 @@ fn compare_values(
     harmless: &mut Vec<Difference>,
 ) -> Result<(), Difference> {
     let name = dotted_path(parent, &read.path);
+    // `name` already includes `parent`. A value without a path of its own adds nothing to it.
     let content_parent = if read.path.is_empty() { parent } else { &[name.as_str()] };
 
     match (written.shape, read.shape) {
@@ -297,6 +302,7 @@ fn compare_values(
             compare_shapes(written, read, content_parent, placement, harmless)
         }
         (Shape::List(written), Shape::List(read)) => {
+            // Another element may follow, even if the list ends the message.
             compare_shapes(written, read, content_parent, Placement::Inner, harmless)
         }
         (Shape::Variants(written), Shape::Variants(read)) => {
@@ -349,12 +355,13 @@ fn compare_field_names(
     let written_field = &written_path[..=depth];
     let read_field = &read_path[..=depth];
 
-    // A name that exists in both types has moved.
+    // If either name exists in both types, that field has moved.
     for field in [written_field, read_field] {
-        if let Some(&written) = written.positions.get(field)
-            && let Some(&read) = read.positions.get(field)
+        if let Some(&written_position) = written.positions.get(field)
+            && let Some(&read_position) = read.positions.get(field)
         {
-            return Err(Difference::Moved { name: dotted_path(parent, field), written, read });
+            let name = dotted_path(parent, field);
+            return Err(Difference::Moved { name, written: written_position, read: read_position });
         }
     }
 

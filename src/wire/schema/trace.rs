@@ -88,7 +88,7 @@ enum Recorded {
     Unvisited,
     /// A scalar type, with the index of the sample value to try next.
     Scalar { scalar: Scalar, sample: usize },
-    /// The fields of a value, with the names that serde reported.
+    /// The fields that passes have reached, with all names that serde reported. A tuple has no names.
     Fields { names: &'static [&'static str], fields: Vec<Position> },
     /// An option, list or enum.
     Choice(Choice),
@@ -179,6 +179,7 @@ impl Tracer {
             return false;
         }
 
+        // A pass that stops at an opaque struct ends with an error, although no sample was rejected.
         let is_accepted = result.is_ok() || pass.has_reached_opaque.get();
         if is_accepted {
             self.rejected_passes = 0;
@@ -210,6 +211,7 @@ impl Shape {
 
 impl Position {
     /// Records that the type accepted the sample values of tracing pass number `pass`.
+    /// Positions that the pass has not reached are left unchanged.
     fn mark_accepted(&mut self, pass: u32) {
         if self.last_pass != pass {
             return;
@@ -241,6 +243,8 @@ impl Position {
                     if field.select_untried_branch() {
                         return true;
                     }
+                    // No pass gets beyond this field, so later passes must skip it. That is impossible in a
+                    // tuple, whose `names` are empty.
                     if field.holds_opaque {
                         let has_more_fields = index + 1 < names.len();
                         self.resume_at = if has_more_fields { index + 1 } else { NO_MORE_FIELDS };
@@ -320,6 +324,7 @@ impl Choice {
             let is_needed = needs_all_branches || index == selected;
             Branch {
                 name,
+                // A variant is marked as existing later, because some of the `names` may be aliases.
                 exists: !is_enum && index == FILLED_BRANCH,
                 state: if is_needed { BranchState::Untried } else { BranchState::Fallback },
                 content: Position::default(),
@@ -353,6 +358,7 @@ impl Choice {
         if current.content.select_next_sample(pass) {
             return true;
         }
+        // This branch has worked before, so the cause of the rejection must be at another position.
         if current.state == BranchState::Accepted {
             return false;
         }

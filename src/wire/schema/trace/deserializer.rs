@@ -83,7 +83,8 @@ impl<'a> TracingDeserializer<'a> {
     /// context for tracing nested positions. Fails if the call limit or the nesting depth limit is exceeded.
     ///
     /// `is_same_call` checks whether the previously recorded call matches the current call. If the calls
-    /// differ, `new_record` creates a replacement record.
+    /// differ, `new_record` creates a replacement record. Either way, the returned record has the variant that
+    /// the caller expects.
     fn record_call(
         self,
         is_same_call: impl FnOnce(&Recorded) -> bool,
@@ -100,7 +101,9 @@ impl<'a> TracingDeserializer<'a> {
 
         if !is_same_call(&position.recorded) {
             let is_first_call = matches!(position.recorded, Recorded::Unvisited);
-            position.has_varied |= !is_first_call;
+            if !is_first_call {
+                position.has_varied = true;
+            }
             position.recorded = new_record();
             position.resume_at = 0;
         }
@@ -179,11 +182,12 @@ impl<'a> TracingDeserializer<'a> {
             return visitor.visit_seq(fields);
         }
 
+        // Only a map can omit fields. The visitor always fails, because it misses the omitted fields.
         fields.next_index = resume_at;
         let mut remaining = RemainingFields { fields, has_failed: false };
-        // The visitor always fails, because the skipped fields are missing even if all remaining fields are
-        // accepted.
         let _ = visitor.visit_map(&mut remaining);
+
+        // If the remaining fields were accepted, the omitted opaque value is the only cause of that failure.
         if !remaining.has_failed {
             pass.has_reached_opaque.set(true);
         }
@@ -202,7 +206,7 @@ impl<'a> TracingDeserializer<'a> {
         let deserializer = match repetitions {
             0 => self,
             1 => self.record_recursion()?,
-            // Stop infinite recursion.
+            // Stop infinite recursion. The enclosing call removes `name` again, when it truncates the list.
             _ => return Err(Rejected),
         };
         let value = read(deserializer);
@@ -249,6 +253,7 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
 
     // The format is not self-describing, so messages cannot use `deserialize_any`.
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Rejected> {
+        // The position stays `Unvisited`, so its shape is unknown.
         self.record_call(|recorded| matches!(recorded, Recorded::Unvisited), || Recorded::Unvisited)?;
         Err(Rejected)
     }
@@ -408,8 +413,9 @@ impl<'de> MapAccess<'de> for RemainingFields<'_> {
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Rejected> {
         let value = self.fields.next_element_seed(seed);
 
-        // A struct with aliases has fewer fields than names, and ignores an index beyond its fields. Such an
-        // index leaves an empty position, and is not a failure.
+        // A struct with aliases has fewer fields than names. For an index beyond its fields, it calls
+        // `deserialize_ignored_any`, which fails and leaves the position `Unvisited`. Such a position is no field,
+        // so it is removed, and its error is not a rejection.
         let ignored_field = self.fields.positions.pop_if(|last| matches!(last.recorded, Recorded::Unvisited));
         self.has_failed = value.is_err() && ignored_field.is_none();
         value?.ok_or(Rejected)
@@ -486,6 +492,7 @@ impl<'de> EnumAccess<'de> for SelectedBranch<'_> {
     fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self), Rejected> {
         let index = U32Deserializer::<Rejected>::new(self.index as u32);
         let variant = seed.deserialize(index)?;
+        // The type has accepted the index, so this branch is a real variant and not an alias.
         self.branch.exists = true;
         Ok((variant, self))
     }
