@@ -119,10 +119,11 @@ impl Channel {
         Ok(())
     }
 
-    /// Appends as much of `buf` as fits to the current record, and returns the number of bytes.
+    /// Appends as much of `buf` as fits to the current record, and returns the number of bytes. If the current
+    /// record is full, encrypts it and starts a new one.
     fn poll_append(&mut self, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         if self.outgoing_plaintext.len() == MAX_RECORD {
-            // Send the previous record first.
+            // Only one encrypted record may wait, so that a peer that does not read stops the writer.
             ready!(self.poll_send_record(cx))?;
             self.encrypt_record()?;
         }
@@ -175,6 +176,7 @@ impl Channel {
         }
 
         let length_field = [self.incoming_record[0], self.incoming_record[1]];
+        // A refusal cannot be mistaken for a record, because its first bytes exceed the length of any record.
         if REFUSED.starts_with(&length_field) {
             ready!(self.poll_fill_record(cx, REFUSED.len() + 1))?;
             let reason = self.incoming_record[REFUSED.len()];
@@ -244,6 +246,7 @@ impl AsyncRead for Channel {
             }
             let has_record = ready!(self.poll_receive_record(cx))?;
             if !has_record {
+                // A read of no bytes signals the end of the stream.
                 return Poll::Ready(Ok(()));
             }
         }
@@ -283,7 +286,7 @@ impl AsyncWrite for Channel {
             }
             match self.poll_append(cx, buf) {
                 Poll::Ready(Ok(len)) => written += len,
-                // The caller retries the remaining bytes.
+                // The bytes already taken must be reported first. The caller then retries the rest.
                 _ if written > 0 => break,
                 pending_or_error => return pending_or_error,
             }

@@ -169,7 +169,8 @@ impl Link {
         self.bursts.is_some() || self.replay > 0.0
     }
 
-    /// Randomly decides the outcome of sending a datagram over a link that is not cut.
+    /// Randomly decides the outcome of sending a datagram over a link that is not cut, and updates the link's
+    /// `history`. The order of the random draws determines the run of each seed.
     pub(super) fn carry(
         &self,
         datagram: &[u8],

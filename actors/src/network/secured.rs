@@ -165,9 +165,12 @@ enum Stage {
     /// The connection is waiting for its first byte, which shows whether the peer uses TLS. The value is
     /// `None` only during the transition to the next stage.
     Detecting(Option<(PeekableStream, TlsAcceptor)>),
+    /// The peer does not use TLS, which this node allows.
     Plain(PeekableStream),
     Handshaking(Box<FallibleAccept<PeekableStream>>),
     Open(Box<TlsStream<PeekableStream>>),
+    /// The handshake has failed. The stream stays open, so that the caller can drain it. Closing it with unread
+    /// bytes would reset it, and the peer might not receive the TLS alert.
     Failed(PeekableStream),
 }
 
@@ -187,6 +190,8 @@ impl TlsConnection {
     /// Drives an accepted stream through the stages `Detecting` and `Handshaking`. Does nothing in other stages.
     fn poll_open(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if let Stage::Detecting(parts) = &mut self.stage {
+            // The parts are only borrowed until the first byte has arrived, and then move to the next stage. They
+            // are always present here, so neither `else` branch is reached.
             let Some((stream, _)) = parts else {
                 return Poll::Ready(Err(io::ErrorKind::NotConnected.into()));
             };
@@ -316,6 +321,7 @@ fn to_tls_fault(error: io::Error, peer: SocketAddr, phase: Phase) -> io::Error {
         None => return error,
     };
 
+    // Draining lets this node's alert reach the peer, which is pointless if the peer has ended the handshake.
     let is_ended_by_peer = matches!(kind, TlsFaultKind::Alert(_) | TlsFaultKind::Truncated);
     let fault = TlsFault { peer, kind, must_drain: is_handshake && !is_ended_by_peer };
     // Avoid `UnexpectedEof`, which callers treat as an ordinary early close by the peer.

@@ -89,7 +89,8 @@ impl FaultState {
         immediate
     }
 
-    /// Randomly decides what arrives when a datagram is sent. Returns `None` if the datagram is dropped.
+    /// Randomly decides what arrives when a datagram is sent. If the datagram is dropped, counts the reason and
+    /// returns `None`.
     fn draw_arrivals(&mut self, direction: Direction, datagram: &[u8], peer: SocketAddr) -> Option<Arrivals> {
         let link = self.rules(Some(peer), direction).link.clone();
         if link.cut {
@@ -97,6 +98,7 @@ impl FaultState {
             return None;
         }
 
+        // Only burst loss and replay depend on earlier datagrams, so other links store no history.
         let mut unused_history = LinkHistory::default();
         let history = if link.has_history() {
             self.histories.entry((peer, direction)).or_default()

@@ -271,7 +271,8 @@ impl Faults {
     /// Returns the address of the peer with this ID.
     ///
     /// During a long partition, the peer may be removed from the membership view. In that case, this method
-    /// returns the address that the peer had when a fault was last set for it.
+    /// returns the address that the peer had when a fault was last set for it. Each successful lookup in the view
+    /// stores the address for that purpose.
     fn addr_of_instance(&self, id: &NodeId) -> Option<SocketAddr> {
         let member = self.member(id.name()).filter(|member| member.id == *id);
         self.table.with_state(|state| match member {

@@ -122,6 +122,7 @@ impl Drop for FaultyEndpoint {
 }
 
 impl FaultyEndpoint {
+    /// Returns true if no fault is set and no held-back traffic is pending, so calls can go to `inner` directly.
     fn is_fault_free(&self) -> bool {
         !self.table.is_active.load(Relaxed)
     }
@@ -142,14 +143,20 @@ impl FaultyEndpoint {
                 }
             }
 
-            let mut timer = lock(&self.timer);
-            *timer = next_due.map(|due| Box::pin(sleep_until(due)));
-            let Some(sleep) = timer.as_mut() else { return };
             // A timer that has already expired will not wake the task, so the loop must handle its datagram.
-            if sleep.as_mut().poll(cx).is_pending() {
+            let has_expired = self.set_timer(next_due, cx);
+            if !has_expired {
                 return;
             }
         }
+    }
+
+    /// Sets the timer to wake the task in `cx` at `due`, or clears it. Returns true if `due` has already passed.
+    fn set_timer(&self, due: Option<tokio::time::Instant>, cx: &mut Context<'_>) -> bool {
+        let mut timer = lock(&self.timer);
+        *timer = due.map(|due| Box::pin(sleep_until(due)));
+        let Some(sleep) = timer.as_mut() else { return false };
+        sleep.as_mut().poll(cx).is_ready()
     }
 }
 
@@ -213,6 +220,7 @@ impl Endpoint for FaultyEndpoint {
         }
 
         let (immediate, is_delayed) = self.table.with_state(|state| {
+            // `apply_faults` returns only the undelayed datagrams, so the counter shows whether it has queued any.
             let delayed_before = state.stats.delayed;
             let immediate = state.apply_faults(self.id, Direction::Outbound, datagram, to);
             (immediate, state.stats.delayed > delayed_before)

@@ -145,6 +145,7 @@ pub(super) struct OpenStream {
     origin: Origin,
     wakers: Arc<Wakers>,
     pub(super) is_reset: bool,
+    /// For each direction, the bytes that may still pass before a fault closes it. `None` means no limit.
     pub(super) budgets: [Option<ByteBudget>; 2],
 }
 
@@ -191,7 +192,8 @@ impl FaultTable {
         self.with_state(|state| state.random.between(rules.link.latency.clone()))
     }
 
-    /// Calls `modify` on the fault state, and then wakes all tasks that are waiting on the network.
+    /// Calls `modify` on the fault state, and makes the change take effect: wakes all tasks that are waiting on the
+    /// network, and closes the lingering streams that no fault holds back any more.
     pub(super) fn change<R>(&self, modify: impl FnOnce(&mut FaultState) -> R) -> R {
         let mut state = lock(&self.state);
         let result = modify(&mut state);
@@ -210,6 +212,7 @@ impl FaultTable {
         for wakers in &all_wakers {
             wakers.wake_both();
         }
+        // Dropping a stream closes it, which must not happen under the lock.
         drop(finished_streams);
         result
     }
@@ -321,6 +324,7 @@ pub(super) struct FaultState {
 }
 
 impl FaultState {
+    /// Computes the value of [`FaultTable::is_active`].
     fn is_active(&self) -> bool {
         let peer_rules = self.peer_rules.values().flatten();
         let mut all_rules = self.default_rules.iter().chain(peer_rules);
@@ -363,7 +367,8 @@ impl FaultState {
             modify(&mut rules[direction as usize]);
         }
 
-        // While the default rules have no faults, fault-free entries are redundant.
+        // While the default rules have no faults, fault-free entries are redundant. Otherwise they must stay,
+        // because they exempt their peers from the default rules.
         if self.default_rules.iter().all(Rules::is_fault_free) {
             self.peer_rules.retain(|_, rules| *rules != self.default_rules);
         }
@@ -403,12 +408,14 @@ impl FaultState {
         }
     }
 
+    /// Assigns the stream that was accepted from `source` to `peer`, whose rules apply to it from now on.
     fn identify_peer(&mut self, source: SocketAddr, peer: SocketAddr) {
         let is_active = self.is_active();
         let Some(id) = self.accepted_streams.get(&source) else { return };
         let Some(stream) = self.streams.get_mut(id) else { return };
 
         stream.peer = Some(peer);
+        // The stream may have entered the fast path under the default rules, so it must check the rules again.
         stream.wakers.has_faults.fetch_or(is_active, Relaxed);
     }
 

@@ -119,7 +119,7 @@ impl FaultyStream {
 
         let has_progressed = buffer.send_buffered(&self.table, cx);
         if has_progressed {
-            // Another task may be waiting for buffer space.
+            // A stream can have separate reading and writing tasks, and the other one may be waiting for this progress.
             self.wakers.wake(direction.opposite());
         }
 
@@ -234,10 +234,12 @@ impl AsyncRead for FaultyStream {
         if self.send_buffer.as_ref().is_none_or(SendBuffer::is_closed) {
             return Poll::Ready(Ok(()));
         }
+        // `enter_slow_path` has stored the waker, so the next change of the faults wakes this task.
         if faults.rules.blocks_streams() {
             return Poll::Pending;
         }
 
+        // Delayed data must be read first, even if the latency has since been removed.
         let len = if faults.rules.has_latency() || !self.incoming.is_empty() {
             ready!(self.poll_read_delayed(&faults, cx, buf))?
         } else {

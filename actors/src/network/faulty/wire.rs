@@ -46,6 +46,7 @@ impl Pacer {
         cx: &mut Context<'_>,
     ) -> Poll<usize> {
         let is_rate_limited = faults.rules.rate.is_some();
+        // Wait for the later of the two times. `None` means no wait, and sorts before any time.
         let wait_until = if is_rate_limited { due.max(self.next_burst) } else { due };
         if let Some(deadline) = wait_until
             && deadline > Instant::now()
@@ -122,13 +123,15 @@ impl SendBuffer {
         self.inner.is_none()
     }
 
-    /// Copies as many bytes as fit into the send buffer.
+    /// Copies as many bytes as fit into the send buffer, and sends what the faults allow. The caller must have
+    /// stored the task's waker, so that a change of the faults wakes the task.
     pub(super) fn poll_write(
         &mut self,
         table: &FaultTable,
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
+        // Sending first frees space in the buffer, and reveals an error of the inner stream.
         self.send_buffered(table, cx);
 
         let faults = self.faults(table);
@@ -180,10 +183,14 @@ impl SendBuffer {
         table.with_state(|state| state.stream_faults(self.stream_id, Direction::Outbound))
     }
 
-    /// Sends as many buffered bytes as the fault rules allow. Returns true if any progress was made.
+    /// Sends as many buffered bytes as the fault rules allow. Also closes the stream if a fault has reset it or
+    /// its byte budget is used up, and keeps an error of the inner stream for the next write.
+    ///
+    /// Returns true if anything was sent, if sending has failed, or if the stream was reset.
     pub(super) fn send_buffered(&mut self, table: &FaultTable, cx: &mut Context<'_>) -> bool {
         let mut has_progressed = false;
         loop {
+            // The faults are read again for each chunk, because sending reduces the byte budget.
             let faults = self.faults(table);
             if faults.is_reset {
                 self.close();
@@ -224,6 +231,7 @@ impl SendBuffer {
         let data = match chunk {
             Chunk::Data(data) => data,
             Chunk::End => {
+                // The shutdown has no bytes, but waits for its delay like data.
                 ready!(self.pacer.poll_allowance(Some(*due), faults, 0, cx));
                 ready!(Pin::new(inner).poll_shutdown(cx))?;
                 self.outgoing.pop_front();

@@ -270,7 +270,7 @@ impl MemoryNetwork {
     pub fn set_link(&self, from: SocketAddr, to: SocketAddr, link: Link) {
         let route = Route { from, to };
         self.with_state(|state| {
-            state.cuts.remove(&route);
+            state.cut_overrides.remove(&route);
             state.links.insert(route, link);
             state.release_held_on(route);
         });
@@ -298,14 +298,15 @@ impl MemoryNetwork {
     /// Blocks traffic from `from` to `to`, creating a one-way partition. Datagrams that are already in flight
     /// still arrive.
     pub fn cut(&self, from: SocketAddr, to: SocketAddr) {
-        self.with_state(|state| state.cuts.insert(Route { from, to }, true));
+        self.with_state(|state| state.cut_overrides.insert(Route { from, to }, true));
     }
 
     /// Heals the partition from `from` to `to`. Stalled streams resume, and pending dials complete.
     pub fn heal_link(&self, from: SocketAddr, to: SocketAddr) {
         let route = Route { from, to };
         self.with_state(|state| {
-            state.cuts.insert(route, false);
+            // The entry is kept, because it must also override a `Link::cut` that applies to the route.
+            state.cut_overrides.insert(route, false);
             state.release_held_on(route);
         });
     }
@@ -329,8 +330,8 @@ impl MemoryNetwork {
             for &from in one {
                 for &to in other {
                     let route = Route { from, to };
-                    state.cuts.insert(route, true);
-                    state.cuts.insert(route.reversed(), true);
+                    state.cut_overrides.insert(route, true);
+                    state.cut_overrides.insert(route.reversed(), true);
                 }
             }
         });
@@ -340,7 +341,7 @@ impl MemoryNetwork {
     /// is set. Loss, latency and other faults remain.
     pub fn heal(&self) {
         self.with_state(|state| {
-            state.cuts.clear();
+            state.cut_overrides.clear();
             state.unplugged.clear();
 
             state.default_link.cut = false;

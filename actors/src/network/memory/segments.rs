@@ -10,6 +10,9 @@
 //!   segment.
 //! - Acknowledgements are cumulative, so a lost acknowledgement causes no delay until the window is full.
 //!
+//! Each direction of a stream is identified by its receiving socket, and has one [`Flow`]. A flight is evaluated
+//! at the moment at which it would arrive, so only timeouts and further flights add a delay.
+//!
 //! A link without segment loss in either direction draws no random numbers. The model omits congestion,
 //! selective acknowledgements, and the abort of a real connection after 15 minutes.
 
@@ -123,20 +126,23 @@ impl MemoryState {
         while let Some((route, flow)) = self.flow(receiver)
             && flow.due_items > 0
         {
+            // Start the next item, or continue the one that is incomplete.
             let segments = match flow.missing_segments {
                 0 => segment_count(self.next_item_len(receiver)),
                 missing_segments => missing_segments,
             };
             let Some(flight) = self.send_flight(receiver, route, segments) else { return };
 
+            // The flow is looked up again, because `send_flight` has borrowed the whole state.
             let Some((_, flow)) = self.flow(receiver) else { return };
             flow.missing_segments = flight.missing_segments;
             let is_item_complete = flight.missing_segments == 0;
             if is_item_complete {
                 flow.due_items -= 1;
-                self.arrive_item(receiver);
+                self.deliver_next_item(receiver);
             }
 
+            // Even a complete item stalls the sender if its acknowledgements are lost and the window is full.
             if flight.is_stalled {
                 return self.wait_for_timeout(receiver);
             }
@@ -146,11 +152,13 @@ impl MemoryState {
         }
     }
 
-    /// Sends as many of an item's remaining `segments` as the window allows. Returns `None` if the stream is gone.
+    /// Sends as many of an item's remaining `segments` as the window allows, and adapts the window to the outcome.
+    /// Returns `None` if the stream is gone.
     fn send_flight(&mut self, receiver: SocketId, route: Route, segments: u32) -> Option<Flight> {
         let data_loss = self.link(route).segment_loss;
         let ack_loss = self.link(route.reversed()).segment_loss;
         let (_, flow) = self.flow(receiver)?;
+        // On a link without loss, the whole item arrives in one flight, regardless of the window.
         if data_loss <= 0.0 && ack_loss <= 0.0 {
             flow.acknowledge(MAX_WINDOW);
             return Some(Flight { missing_segments: 0, is_stalled: false });
@@ -173,6 +181,7 @@ impl MemoryState {
         let is_stalled = if missing_segments == 0 {
             flow.unacknowledged >= flow.window
         } else {
+            // A fast retransmit needs enough acknowledgements of the other segments.
             let is_loss_undetected = has_loss && arrived < FAST_RETRANSMIT_THRESHOLD;
             !is_acknowledged || is_loss_undetected
         };
@@ -211,6 +220,7 @@ impl MemoryState {
 
         // A dial to the local sidecar does not cross the link.
         if !is_lost || dial.has_sidecar {
+            // The SYN and the SYN-ACK each have their own retries.
             dial.retries = 0;
             return Some(delivery);
         }
@@ -222,6 +232,7 @@ impl MemoryState {
             let latency = self.draw_latency(route);
             self.schedule_after(timeout + latency, delivery);
         } else if let Delivery::Syn(dial) | Delivery::SynAck(dial, _) = delivery {
+            // The pattern always matches. It is repeated to take the dial by value.
             self.fail_dial(dial.reply, io::ErrorKind::TimedOut);
         }
         None

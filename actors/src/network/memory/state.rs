@@ -70,8 +70,8 @@ pub(super) struct MemoryState {
     pub(super) default_link: Link,
 
     // The other faults.
-    /// Whether individual routes are cut. An entry overrides the route's `Link::cut` setting.
-    pub(super) cuts: SortedMap<Route, bool>,
+    /// The routes that a test has cut (true) or healed (false). An entry overrides the route's `Link::cut` setting.
+    pub(super) cut_overrides: SortedMap<Route, bool>,
     /// Hosts that are isolated regardless of their link settings.
     pub(super) unplugged: SortedSet<SocketAddr>,
     pub(super) middleboxes: Middleboxes,
@@ -215,7 +215,7 @@ impl MemoryState {
     fn is_cut_with_link(&self, route: Route, link: &Link) -> bool {
         self.unplugged.contains(&route.from)
             || self.unplugged.contains(&route.to)
-            || self.cuts.get(&route).copied().unwrap_or(link.cut)
+            || self.cut_overrides.get(&route).copied().unwrap_or(link.cut)
     }
 
     /// Adds an event to the trace, if there is one.
@@ -256,13 +256,14 @@ impl MemoryState {
         while self.next_due().is_some_and(|due| due <= now) {
             due_packets.extend(self.scheduled.pop_first());
         }
+        // This nondeterminism is deliberate, and only the tests of the determinism check enable it.
         if self.delivers_in_hash_order {
             let hashed: HashMap<_, _> = due_packets.into_iter().collect();
             due_packets = hashed.into_iter().collect();
         }
 
         for (_key, packet) in due_packets {
-            self.arrive(packet);
+            self.deliver_or_delay(packet);
         }
 
         // No wake-up is needed, because the driver receives the next delivery time as the result.
@@ -273,16 +274,16 @@ impl MemoryState {
 
     /// Delivers a packet. If the receiving host is slow, reschedules the packet for the time at which that
     /// host will process it.
-    fn arrive(&mut self, Scheduled { delivery, is_processed }: Scheduled) {
-        let processing_time = if is_processed { None } else { self.reserve_processing_time(&delivery) };
-        match processing_time {
-            Some(due) => self.schedule_at(due, Scheduled { delivery, is_processed: true }),
-            None => self.deliver(delivery),
+    fn deliver_or_delay(&mut self, Scheduled { delivery, is_processed }: Scheduled) {
+        if !is_processed && let Some(processed_at) = self.reserve_processing_time(&delivery) {
+            self.schedule_at(processed_at, Scheduled { delivery, is_processed: true });
+        } else {
+            self.deliver(delivery);
         }
     }
 
-    /// Returns the time at which the receiving host will process a packet that arrives now. Only CPU-starved hosts
-    /// and hosts with a simulated slow CPU delay packets. Returns `None` for any other host.
+    /// Adds a packet that arrives now to the backlog of its host, and returns the time at which the host will have
+    /// processed it. Returns `None` unless the host is CPU-starved or has a simulated slow CPU.
     fn reserve_processing_time(&mut self, delivery: &Delivery) -> Option<Instant> {
         if self.slow_hosts.is_empty() && self.starved.is_empty() {
             return None;
@@ -329,11 +330,12 @@ impl MemoryState {
         let Some(delivery) = self.apply_handshake_loss(route, delivery) else { return };
 
         match delivery {
-            Delivery::Datagram { payload, route } => self.arrive_datagram(payload, route),
+            Delivery::Datagram { payload, route } => self.handle_datagram(payload, route),
             Delivery::Item { receiver, is_resumption: false, .. } => self.transmit(receiver),
             Delivery::Item { receiver, is_resumption: true, .. } => self.resume_transmission(receiver),
-            Delivery::Syn(dial) => self.arrive_syn(dial),
-            Delivery::SynAck(dial, outcome) => self.arrive_syn_ack(dial, outcome),
+            Delivery::Syn(dial) => self.handle_syn(dial),
+            Delivery::SynAck(dial, outcome) => self.handle_syn_ack(dial, outcome),
+            // This case has returned above, because an idle check has no route.
             Delivery::IdleCheck(_) => {}
         }
     }
@@ -371,7 +373,8 @@ impl MemoryState {
         }
     }
 
-    /// Reschedules the held packets of one route, if that route is no longer blocked.
+    /// Reschedules the held packets of one route, unless the route is still cut or mute. If a firewall or a pause
+    /// still blocks a packet, [`Self::deliver`] holds it again.
     pub(super) fn release_held_on(&mut self, route: Route) {
         if !self.held.contains_key(&route) || self.is_cut(route) || self.link(route).mute {
             return;
@@ -489,6 +492,7 @@ impl MemoryState {
             return None;
         }
 
+        // Only burst loss and replay depend on earlier datagrams, so other routes store no history.
         let mut unused_history = LinkHistory::default();
         let history =
             if link.has_history() { self.histories.entry(route).or_default() } else { &mut unused_history };
@@ -512,7 +516,7 @@ impl MemoryState {
         }
     }
 
-    fn arrive_datagram(&mut self, payload: Bytes, route: Route) {
+    fn handle_datagram(&mut self, payload: Bytes, route: Route) {
         let Some(endpoint) = self.endpoints.get_mut(&route.to) else { return };
         if endpoint.datagrams.len() == MAX_QUEUED_DATAGRAMS {
             self.stats.overflowed += 1;

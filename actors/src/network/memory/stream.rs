@@ -13,6 +13,13 @@
 //! ```
 //!
 //! If the dialling host has a [`Sidecar`], that proxy sends the `SynAck` itself, without contacting the acceptor.
+//!
+//! A socket can end in several ways, which are independent of each other:
+//!
+//! - It *sends a FIN* on shutdown. It can then still read.
+//! - It is *reset* by its peer or by a fault. Writes fail, and reads fail once the inbox is empty.
+//! - It is *orphaned* when its endpoint is unbound while its handle still exists. That has the effect of a reset.
+//! - It is *dropped* with its handle. The stream is forgotten when both sockets are dropped.
 
 use std::collections::VecDeque;
 use std::io;
@@ -354,7 +361,7 @@ impl MemoryState {
         self.finished_dials.push((reply, Err(error.into())));
     }
 
-    pub(super) fn arrive_syn(&mut self, dial: Dial) {
+    pub(super) fn handle_syn(&mut self, dial: Dial) {
         let route = dial.route;
         if let Some(error) = self.middleboxes.rejection(route) {
             self.stats.rejected += 1;
@@ -373,7 +380,7 @@ impl MemoryState {
         }
     }
 
-    pub(super) fn arrive_syn_ack(&mut self, dial: Dial, outcome: Result<(), io::ErrorKind>) {
+    pub(super) fn handle_syn_ack(&mut self, dial: Dial, outcome: Result<(), io::ErrorKind>) {
         let dialler_addr = dial.route.from;
         let is_still_bound =
             self.endpoints.get(&dialler_addr).is_some_and(|endpoint| endpoint.id == dial.owner);
@@ -387,6 +394,7 @@ impl MemoryState {
         if let Err(error) = outcome {
             return self.fail_dial(dial.reply, error);
         }
+        // The caller has abandoned the dial, so no stream is created.
         if dial.reply.is_closed() {
             return;
         }
@@ -411,12 +419,13 @@ impl MemoryState {
         let source = SocketAddr::new(self.middleboxes.source_ip(route), self.next_ephemeral_port);
         self.next_ephemeral_port = self.next_ephemeral_port.checked_add(1).unwrap_or(FIRST_EPHEMERAL_PORT);
         self.send_item(SocketId::acceptor(stream_id), StreamItem::Open(source));
+        // This schedules the first idle check, if one of the hosts has an idle timeout.
         self.check_idle(stream_id);
         stream_id
     }
 
     /// Adds a stream to the accept queue of its destination. Resets the stream if that is not possible.
-    fn arrive_open(&mut self, stream_id: u64, source: SocketAddr) {
+    fn handle_open(&mut self, stream_id: u64, source: SocketAddr) {
         if self.is_open_rejected(stream_id) {
             self.stats.rejected += 1;
             return self.discard_unaccepted(stream_id);
@@ -476,6 +485,7 @@ impl MemoryState {
         let (socket, peer) = stream.socket_and_peer(id.side);
         let len = buf.len().min(WINDOW - peer.unread_len);
 
+        // A paused host sees no errors until it resumes. Otherwise, a closed socket fails even if its window is full.
         let is_window_full = len == 0 && !buf.is_empty();
         let is_writable = !socket.is_reset && !socket.has_sent_close;
         if self.paused.contains(&socket.addr) || (is_window_full && is_writable) {
@@ -520,7 +530,8 @@ impl MemoryState {
     }
 
     /// Delivers the oldest item that is in flight towards `receiver`.
-    pub(super) fn arrive_item(&mut self, receiver: SocketId) {
+    pub(super) fn deliver_next_item(&mut self, receiver: SocketId) {
+        // After a reset, the item is still taken from the queue below, and its data is discarded.
         if self.draw_reset(receiver) {
             self.reset_both(receiver.stream_id);
         }
@@ -531,7 +542,7 @@ impl MemoryState {
         socket.last_arrival = Instant::now();
 
         match item {
-            StreamItem::Open(source) => return self.arrive_open(receiver.stream_id, source),
+            StreamItem::Open(source) => return self.handle_open(receiver.stream_id, source),
             StreamItem::Data(data) if !socket.accepts_data() => {
                 // Discarding the data makes room in the peer's window.
                 socket.unread_len -= data.len();
@@ -556,6 +567,7 @@ impl MemoryState {
     fn draw_reset(&mut self, receiver: SocketId) -> bool {
         let Some(stream) = self.streams.get(&receiver.stream_id) else { return false };
         let socket = stream.socket(receiver.side);
+        // The `Open` item is exempt, because it completes the dial.
         if !socket.is_open() {
             return false;
         }
@@ -581,6 +593,7 @@ impl MemoryState {
             return Poll::Pending;
         }
 
+        // Data that has arrived is returned before the end of the stream or an error.
         let len = socket.read_inbox(buf);
         if len > 0 || buf.remaining() == 0 {
             // The read has made room in the peer's window.

@@ -41,9 +41,12 @@ pub(super) async fn connect(to: SocketAddr) -> io::Result<TcpStream> {
 /// Returns the error to report for a connection attempt that has failed.
 fn dial_error(stream: &TcpStream, socket_error: Option<io::Error>) -> io::Error {
     match socket_error {
-        Some(error) if !has_icmp_error(stream) => error,
+        // Without an ICMP error, the socket's error is accurate. A refusal then means a closed port.
+        Some(error) if !take_icmp_error(stream) => error,
+        // The kernel has already reported the ICMP error as the right kind.
         Some(error) if error.kind() == io::ErrorKind::HostUnreachable => error,
-        // If the ICMP error arrives during the `connect` call, it is only queued, and the socket has no error.
+        // Any other error has an ICMP error as its cause. If the ICMP error arrives during the `connect` call, it is
+        // only queued, and the socket has no error.
         Some(_) | None => io::Error::new(
             io::ErrorKind::HostUnreachable,
             "connection rejected by a firewall or router (ICMP)",
@@ -67,7 +70,7 @@ fn set_error_queue(socket: &impl AsFd, to: SocketAddr, queue: ErrorQueue) {
 }
 
 /// Tries to take an entry from the socket's error queue. Returns true if there was one.
-fn has_icmp_error(stream: &TcpStream) -> bool {
+fn take_icmp_error(stream: &TcpStream) -> bool {
     let flags = MsgFlags::MSG_ERRQUEUE | MsgFlags::MSG_DONTWAIT;
     recv(stream.as_raw_fd(), &mut [0], flags).is_ok()
 }

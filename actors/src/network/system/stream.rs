@@ -23,6 +23,7 @@ thread_local! {
     static LACKS_IO: Cell<bool> = const { Cell::new(false) };
 }
 
+/// A TCP stream whose socket is registered with the runtime of the thread that polls it.
 pub(super) struct MovableStream {
     /// `None` if the socket was lost while it changed threads.
     stream: Option<TcpStream>,
@@ -53,6 +54,8 @@ impl MovableStream {
         Ok(Pin::new(stream))
     }
 
+    /// Registers the socket with `this_thread`. A move away from home uses a duplicate of the socket, because the
+    /// registration can fail there, and would then consume the socket.
     #[cold]
     fn move_to(&mut self, this_thread: ThreadId) -> io::Result<()> {
         if this_thread == self.home_thread {

@@ -31,6 +31,9 @@ pub(super) struct Datagrams {
 
 /// A duplicate of the socket's file descriptor, used to wait until the socket is writable. The duplicate is
 /// created in advance, because the process might later run out of file descriptors.
+///
+/// The duplicate moves between the two fields. Both are `None` only if a registration has failed, and the socket
+/// then always counts as writable.
 struct WriteReadiness {
     /// The duplicate, while no task is waiting.
     unregistered: Option<UdpSocket>,
@@ -95,6 +98,7 @@ impl Datagrams {
             match offload::send(self.socket.get_ref(), datagrams, len, to) {
                 Ok(()) => return Ok(datagrams.len().div_ceil(len)),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(error),
+                // The path or the device may not support segmentation.
                 Err(_) => {}
             }
         }
