@@ -29,7 +29,8 @@ pub(crate) mod testing {
 
     use crate::test_hooks::trace::Trace;
 
-    /// A fail point: the name of one of the node's actors, and a kind of message that the actor handles.
+    /// A fail point: the name of one of the node's actors, and a kind of message that the actor handles. In
+    /// [`Strikes::met`], the pair instead holds a member state and a kind of update.
     pub type Pair = (&'static str, &'static str);
 
     /// A set of fail points that inject panics into a node's actors. Clones share the same state.
@@ -72,7 +73,7 @@ pub(crate) mod testing {
             };
             self.entries[index].count += 1;
 
-            // Each hit moves the entry one place forward, so that frequent pairs are found first.
+            // Each increment moves the entry one place forward, so that frequent pairs are found first.
             self.entries.swap(index, index.saturating_sub(1));
         }
 

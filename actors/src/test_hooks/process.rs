@@ -1,5 +1,9 @@
 //! Simulates a node's process, which a test can suspend so that none of the node's tasks run. Without the
 //! `testing` feature, it does nothing.
+//!
+//! `Process::start` wraps a node's startup. During that startup, the node and the in-memory network both obtain the
+//! process from `Process::current`. The node wraps its tasks with `Process::run`, and the network suspends and
+//! resumes them.
 
 #[cfg(not(feature = "testing"))]
 #[derive(Clone)]

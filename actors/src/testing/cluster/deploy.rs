@@ -107,6 +107,7 @@ impl TestCluster {
         self.deploy_erased(deploy, replica::erase(app)).await
     }
 
+    /// The non-generic part of [`deploy`](Self::deploy).
     async fn deploy_erased(&self, deploy: &Deploy, app: Application) -> Vec<LeaveReport> {
         assert!(deploy.batch_size > 0, "the batch size of a deploy must be at least 1");
         let mut old_replicas = self.replicas();
@@ -123,7 +124,7 @@ impl TestCluster {
         let new_replicas = self.replace(deploy, &rollout, &mut reports).await;
 
         if deploy.rollback_halfway {
-            // Each new replica is replaced in turn, with the application of its predecessor.
+            // The rollback replaces each new replica with one that runs the application of its predecessor.
             let rollback: Vec<_> = new_replicas
                 .into_iter()
                 .zip(&old_replicas)

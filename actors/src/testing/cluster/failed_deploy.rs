@@ -8,7 +8,7 @@ use memberlist_protocol::keyring::Key;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::deploy::Replacement;
-use super::environment::WallClock;
+use super::environment::{Identity, WallClock};
 use super::replica::{self, Application, Replica};
 use super::{Deploy, DeployOrder, TestCluster};
 use crate::network::Network;
@@ -107,6 +107,7 @@ impl TestCluster {
         self.failed_deploy_erased(deploy, replica::erase_fallible(app)).await
     }
 
+    /// The non-generic part of [`failed_deploy`](Self::failed_deploy).
     async fn failed_deploy_erased(&self, deploy: &FailedDeploy, app: Application) -> Vec<LeaveReport> {
         let replica_to_evict =
             if deploy.evicts_old_replica { self.replicas().into_iter().next() } else { None };
@@ -144,21 +145,15 @@ impl TestCluster {
         let mut identity = self.0.dns.new_identity("replica");
         let mut backoff = Backoff::new(INITIAL_RESTART_DELAY, MAX_RESTART_DELAY);
         loop {
-            if let Some(ReleaseFault::Slow(round_trip)) = deploy.fault {
-                let one_way = round_trip / 2;
-                self.set_host_link(
-                    identity.addr,
-                    Some(Link { latency: one_way..one_way, ..Link::default() }),
-                );
-            }
-            let replica = self.launch(identity.clone(), app.clone(), None, deploy.fault).await;
+            let replica = self.launch_bad_replica(&identity, &app, deploy.fault).await;
 
             let has_exited = timeout_at(rollback_at, run_until_exit(&replica, deploy.fault)).await.is_ok();
             if !has_exited {
                 return Some(replica.terminate(deploy.grace_period).await);
             }
-            replica.kill().await;
 
+            // The process has exited by itself. The platform restarts it, unless the rollback comes first.
+            replica.kill().await;
             let restart_at = Instant::now() + backoff.next_delay();
             sleep_until(restart_at.min(rollback_at)).await;
             if rollback_at <= restart_at {
@@ -168,6 +163,23 @@ impl TestCluster {
                 identity = self.0.dns.new_identity("replica");
             }
         }
+    }
+
+    /// Starts the node of a bad release's replica, behind a slow link if that is the `fault`.
+    async fn launch_bad_replica(
+        &self,
+        identity: &Identity,
+        app: &Application,
+        fault: Option<ReleaseFault>,
+    ) -> Replica {
+        if let Some(ReleaseFault::Slow(round_trip)) = fault {
+            let one_way = round_trip / 2;
+            let slow_link = Link { latency: one_way..one_way, ..Link::default() };
+            self.set_host_link(identity.addr, Some(slow_link));
+        }
+
+        let startup_fault = None;
+        self.launch(identity.clone(), app.clone(), startup_fault, fault).await
     }
 }
 
@@ -182,6 +194,7 @@ async fn run_until_exit(replica: &Replica, fault: Option<ReleaseFault>) {
         Some(ReleaseFault::CrashesAfter(uptime)) => sleep(uptime).await,
         Some(ReleaseFault::BlocksAfter(uptime)) => {
             sleep(uptime).await;
+            // This never returns, because a blocked process does not exit.
             replica.block(Duration::MAX).await;
         }
         _ => pending().await,

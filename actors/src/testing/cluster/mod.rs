@@ -111,6 +111,7 @@ impl TestCluster {
     /// # Panics
     /// Panics if called inside another async runtime.
     pub fn run<T>(seed: u64, test: impl AsyncFnOnce(Self) -> T) -> T {
+        // `run_boxed` cannot be generic over `T`, so the result is passed back through a variable.
         let mut result = None;
         let result_slot = &mut result;
         let run_test = async move |cluster| *result_slot = Some(test(cluster).await);
@@ -128,7 +129,7 @@ impl TestCluster {
     }
 
     /// Implements [`cluster_test`](crate::cluster_test). Runs the test once for each random seed in
-    /// `0..count`, and stops at the first failure.
+    /// `0..count`, and stops at the first failure. Returns the result of the last run, or resumes its panic.
     #[doc(hidden)]
     #[allow(clippy::print_stderr, reason = "the test runner shows this beside the failure")]
     pub fn run_seeds<T>(count: u64, test: impl AsyncFn(Self) -> T, is_failure: impl Fn(&T) -> bool) -> T {
@@ -208,6 +209,7 @@ impl TestCluster {
     pub async fn start_bystanders(&self, count: usize) {
         for _ in 0..count {
             let identity = self.0.dns.new_identity("bystander");
+            // Only the first bystander is listed in DNS. It is the seed of the others if no replica is running.
             let is_first_bystander = self.0.bystanders.borrow().is_empty();
             if is_first_bystander {
                 self.0.dns.publish(identity.addr);
@@ -231,6 +233,7 @@ impl TestCluster {
             replicas.push(replica);
         }
 
+        // The fault must end while the startups are running, because no replica can join before it has ended.
         let end_dial_fault = async {
             if startup_fault == Some(StartupFault::Dial) {
                 sleep(DIAL_FAULT_DURATION).await;
@@ -244,7 +247,8 @@ impl TestCluster {
         replicas
     }
 
-    /// Starts the node of a new replica. The caller must run the application's startup.
+    /// Starts the node of a new replica, and lists the replica in DNS and in this cluster. The caller must run the
+    /// application's startup.
     async fn launch(
         &self,
         identity: Identity,
@@ -259,6 +263,8 @@ impl TestCluster {
         replica
     }
 
+    /// Starts a node with the given faults, and returns it with its wall clock. The caller must end a
+    /// `StartupFault::Dial`.
     async fn start_node(
         &self,
         identity: &Identity,

@@ -196,6 +196,7 @@ impl Replica {
         if let Ok(Some(report)) = outcome {
             return report;
         }
+        // The replica has produced no report, because its leave has failed or has not finished in time.
         let is_announced = false;
         LeaveReport::new(is_announced)
     }
@@ -208,6 +209,7 @@ impl Replica {
         }
     }
 
+    /// Stops the node and the application without a leave, as a crash does.
     pub(super) async fn kill(&self) {
         self.0.is_ending.set(true);
         // Do not kill the replica twice, because its replacement may already be using the same address.

@@ -51,6 +51,7 @@ impl TaskSet {
         let local_set = LocalSet::new();
         let spawn_new_tasks = async {
             while let Some(task) = new_tasks.recv().await {
+                // This runs inside `local_set`, so the task is spawned there.
                 actix_rt::spawn(task);
             }
         };
