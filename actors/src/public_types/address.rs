@@ -39,7 +39,7 @@ impl<M> Address<M> {
     /// Returns the node and the handler number, or `None` if the address is malformed.
     pub(crate) fn parse(&self) -> Option<(NodeId, u64)> {
         let (number, node) = self.text.split_once('.')?;
-        let (run, name) = node.split_once('@')?;
+        let (instance, name) = node.split_once('@')?;
         check_name(name).ok()?;
 
         let number = parse_hex(number)?;
@@ -48,8 +48,8 @@ impl<M> Address<M> {
             return None;
         }
 
-        let run = parse_hex(run)?;
-        Some((NodeId::new(name, run), number))
+        let instance = parse_hex(instance)?;
+        Some((NodeId::new(name, instance), number))
     }
 }
 

@@ -21,6 +21,7 @@ const MAX_PANIC_CHARS: usize = 600;
 /// `n4 joined at 10.0.0.4:7946`.
 impl Display for MemberEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The line starts with the member's name. `Snapshot` has none, and `Reaped` writes the name itself.
         if let Some(member) = self.member() {
             write!(f, "{} ", name(member.name()))?;
         }

@@ -134,6 +134,7 @@ memberlist_protocol::debug_as_display!(JoinError);
 
 /// Returns an explanation of why a seed address is invalid, including a suggested correction if one is known.
 pub(crate) fn explain_bad_seed(seed: &str, reason: &str) -> String {
+    // `JoinError::BadSeed` stores no correction, so parse the seed again to obtain the full error.
     match seed.parse::<memberlist_protocol::config::address::Seed>() {
         Err(error) if error.reason == reason => error.why(),
         // The seed was truncated, so parsing it again gives a different result.

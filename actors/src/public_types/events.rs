@@ -175,6 +175,7 @@ impl MemberEvent {
         match change.clone() {
             Change::Joined(member) => Self::Joined { rev, member },
             Change::Updated { member, before } => Self::Updated { rev, member, before },
+            // Silence means that the member's whole host is unresponsive, which has an event of its own.
             Change::Suspected { member, why } if why.evidence.is_silence() => {
                 Self::Unreachable { rev, member, why }
             }

@@ -51,7 +51,10 @@ impl JoinState {
     pub fn is_ready(&self) -> bool {
         match self {
             Self::Joined => true,
-            Self::Alone { failed, was_joined } => *was_joined || failed.is_empty(),
+            Self::Alone { failed, was_joined } => {
+                let is_first_node = failed.is_empty();
+                *was_joined || is_first_node
+            }
             Self::Joining | Self::Unreachable { .. } | Self::Left => false,
         }
     }

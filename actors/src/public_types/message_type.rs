@@ -1,5 +1,9 @@
 //! Descriptions of message types. The two ends of a link compare descriptions to detect incompatible types
 //! with the same `KIND`.
+//!
+//! A description holds the type's [`Schema`], which has a [`Shape`] for the message and one for its result. `sent` is
+//! the sender's schema, and `served` is the schema of the receiver's handler. An *envelope* is a message of this
+//! library that carries an encoded application message, its *payload*.
 
 use std::any::{TypeId, type_name};
 use std::collections::HashMap;
@@ -103,6 +107,7 @@ impl TypeDescription {
     fn of<M: PeerMessage>() -> Self {
         let name = type_name::<M>();
         let message = if M::IS_JSON { json_shape() } else { shape::<M>() };
+        // The result of a JSON message is JSON too, and all JSON values have the same shape.
         let result = if M::IS_JSON { message.clone() } else { shape::<M::Result>() };
         let traced_schema = Schema { name: name.into(), message, result };
 
@@ -124,7 +129,8 @@ impl TypeDescription {
     }
 }
 
-/// A process-wide cache of the message type descriptions that have been created so far.
+/// A process-wide cache of the message type descriptions that have been created so far. It is `None` until the first
+/// insertion, because `HashMap::new` is not `const`.
 static CACHE: Mutex<Option<HashMap<TypeId, MessageType>>> = Mutex::new(None);
 
 fn lock_cache() -> MutexGuard<'static, Option<HashMap<TypeId, MessageType>>> {
@@ -239,8 +245,9 @@ impl MessageType {
         let outer = sent.against(served);
         let Some((sent_payload, served_payload)) = self.payload_schemas(sent, served) else { return outer };
 
-        // An envelope declares its payload in an `Option`, where a missing last field would seem to affect
-        // only some messages. The payload's differences also have the field names that the application knows.
+        // Compare the payloads on their own, and prefer that result. In the envelope, the payload is an `Option`,
+        // so `outer` tolerates a missing last field that in fact breaks every message. `inner` also has the field
+        // names that the application knows.
         let inner = sent_payload.against(&served_payload);
         Mismatch {
             message: inner.message.or(outer.message),
@@ -257,7 +264,8 @@ impl MessageType {
             return Some(reason);
         }
 
-        // Of the accepted differences in the message, all but renames can make individual messages fail.
+        // Of the accepted differences in the message, all but renames can make individual messages fail. The
+        // messages are compared again, because `mismatch.harmless` also lists the differences in the result.
         let comparison = match self.payload_schemas(sent, served) {
             Some((sent_payload, served_payload)) => {
                 compare_shapes(&sent_payload.message, &served_payload.message)
@@ -277,7 +285,7 @@ impl MessageType {
             return self.0.is_json && sent.name != local.name;
         }
 
-        // The path of the envelope itself differs between versions of this library.
+        // Compare only the type arguments, because the envelope's own path differs between versions of this library.
         if type_arguments(&sent.name) == type_arguments(&local.name) {
             return false;
         }

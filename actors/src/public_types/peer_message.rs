@@ -1,4 +1,13 @@
 //! The application's message types, and their encoding.
+//!
+//! All encoding functions write into a buffer that each thread reuses. They differ in how they hand over the bytes:
+//!
+//! | function | result |
+//! |---|---|
+//! | [`encode`] | `Bytes`, which many recipients can share |
+//! | [`encode_message`] | [`MessageBytes`], for a single recipient |
+//! | [`encode_in`] | lends the buffer to a closure |
+//! | [`encode_value`] | lends the buffer to a closure, and accepts values that are not messages |
 
 use std::cell::Cell;
 use std::time::Instant;
@@ -208,7 +217,8 @@ pub fn encode_message<M: PeerMessage>(msg: &M) -> Result<MessageBytes, SendError
     collect_bytes(|bytes| write(msg, bytes), |bytes| bytes.into())
 }
 
-/// Returns the bytes that `write` produces. A short result is passed to `copy`, so that its buffer can be reused.
+/// Returns the bytes that `write` produces. A short result is passed to `copy`, so that its buffer can be reused. A
+/// long result takes over the buffer, which is too large to retain.
 #[inline]
 pub(crate) fn collect_bytes<B: From<Vec<u8>>, E>(
     write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>,
@@ -261,7 +271,8 @@ pub(crate) fn decode_result<M: PeerMessage>(bytes: &[u8]) -> Result<M::Result, A
     }
 }
 
-/// Encodes a message into `out`, and checks that a receiver could decode it.
+/// Encodes a message into the empty buffer `out`, and checks that a receiver could decode it. The first message of a
+/// type also creates the type's description.
 fn write<M: PeerMessage>(msg: &M, out: &mut Vec<u8>) -> Result<(), SendError> {
     let is_first_of_type = if M::IS_JSON {
         codec::encode_payload(&Json(msg), out).map_err(SendError::Encode)?;

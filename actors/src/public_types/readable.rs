@@ -56,7 +56,8 @@ impl Hasher for TypeIdHasher {
 }
 
 thread_local! {
-    /// For each message type, a bitmask of the sample classes that this thread has already test-decoded.
+    /// For each message type, a bitmask of the sample classes that this thread has already test-decoded. A mask of 0
+    /// means that the thread has used the type, but has not test-decoded any message of it.
     static CHECKED_CLASSES: RefCell<HashMap<TypeId, u64, BuildHasherDefault<TypeIdHasher>>> =
         const { RefCell::new(HashMap::with_hasher(BuildHasherDefault::new())) };
 }
@@ -92,7 +93,8 @@ pub(crate) fn check<T: DeserializeOwned + 'static>(bytes: &[u8]) -> Result<bool,
 /// Returns the bit that stands for the sample class of an encoded message.
 #[inline]
 fn sample_class_bit(bytes: &[u8]) -> u64 {
-    // Variants of an enum differ in the first byte, optional fields in the length.
+    // Variants of an enum differ in the first byte, optional fields in the length. Without the factor, the next
+    // variant and a message that is one byte longer would share a class.
     let first_byte = bytes.first().copied().unwrap_or_default();
     let hash = usize::from(first_byte) * 7 + bytes.len();
     1 << (hash % SAMPLE_CLASSES)
@@ -102,17 +104,17 @@ fn sample_class_bit(bytes: &[u8]) -> u64 {
 #[cold]
 fn test_decode<T: DeserializeOwned + 'static>(bytes: &[u8], class_bit: u64) -> Result<(), String> {
     // `Deserialize` is application code, and may panic. A panic does not fail the check.
-    if let Ok(diagnosis) = catch(|| codec::diagnose::<T>(bytes)) {
-        match diagnosis {
-            Ok(Some(cause)) => {
-                return Err(format!("{} ({})", describe_unsupported(cause), std::any::type_name::<T>()));
-            }
-            Err(message) if is_decoding_error(&message) => {
-                return Err(format!("the value cannot be read back: {message}"));
-            }
-            // Any other failure is unrelated to the format.
-            Ok(None) | Err(_) => {}
+    let diagnosis = catch(|| codec::diagnose::<T>(bytes)).unwrap_or(Ok(None));
+    match diagnosis {
+        Ok(Some(cause)) => {
+            return Err(format!("{} ({})", describe_unsupported(cause), std::any::type_name::<T>()));
         }
+        // A `Json` value cannot decode its own text.
+        Err(message) if is_decoding_error(&message) => {
+            return Err(format!("the value cannot be read back: {message}"));
+        }
+        // Decoding has succeeded, or has failed for a reason that is unrelated to the format.
+        Ok(None) | Err(_) => {}
     }
 
     let _ = CHECKED_CLASSES.try_with(|types| {

@@ -79,7 +79,8 @@ fn expectation(message: &str) -> &str {
     // The value may also contain these separators, so use the last separator of either kind.
     let last_expected = message.rfind(", expected ");
     let last_there_are_no = message.rfind(", there are no ");
-    match last_expected.max(last_there_are_no) {
+    let last_separator = [last_expected, last_there_are_no].into_iter().flatten().max();
+    match last_separator {
         Some(start) => &message[start..],
         None => "",
     }

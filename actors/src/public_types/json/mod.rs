@@ -231,6 +231,7 @@ impl<T: DeserializeOwned> Visitor<'_> for TextVisitor<T> {
         // One UTF-8 check of the whole text is quicker than a check of each string.
         let result = match str::from_utf8(bytes) {
             Ok(text) => serde_json::from_str(text),
+            // Leave it to serde_json to find the invalid bytes, and to describe the error.
             Err(_) => serde_json::from_slice(bytes),
         };
         Ok(Parsed(result))
