@@ -52,6 +52,7 @@ impl Accusers {
             return;
         }
 
+        // A node with this name would have the same label as the shared counter.
         let is_reserved_name = &**accuser == OTHER;
         if is_from_member && !is_reserved_name && by_name.len() < MAX_NAMED_ACCUSERS {
             by_name.insert(accuser.clone(), 1);

@@ -96,10 +96,12 @@ impl Counters {
         urgent.delivered_and_received() + ordered.delivered_and_received()
     }
 
+    /// Counts a message that was sent in a packet.
     pub(crate) fn sent(&self, message: &Message) {
         increment(&self.sent[message.kind()]);
     }
 
+    /// Counts a message that was received in a packet.
     pub(crate) fn received(&self, message: &Message) {
         increment(&self.received[message.kind()]);
     }
@@ -119,6 +121,7 @@ impl Counters {
         increment(&self.received[Message::USER]);
     }
 
+    /// Counts a restart of `actor`, if it is one of the [`ACTORS`].
     pub(crate) fn restarted(&self, actor: &str) {
         if let Some(index) = ACTORS.iter().position(|name| *name == actor) {
             increment(&self.restarts[index]);

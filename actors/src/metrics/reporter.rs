@@ -60,7 +60,7 @@ impl Reporter {
         metrics.record_with(&self.labels, |name, labels, current| {
             let exported = histogram!(name, labels.clone());
             let progress = reported.entry((name, labels)).or_default();
-            for (value, count) in progress.new_values(current) {
+            for (value, count) in progress.take_new_values(current) {
                 exported.record_many(value, count);
             }
         });
@@ -125,13 +125,14 @@ struct BucketGrowth {
 }
 
 impl Reported {
-    /// Returns the new histogram values to pass to the metrics recorder. The real values are not stored, so
-    /// each bucket that has grown since the last call yields one substitute value and a repeat count.
+    /// Returns the new histogram values to pass to the metrics recorder, and marks them as reported. The real values
+    /// are not stored, so each bucket that has grown since the last call yields one substitute value and a repeat
+    /// count.
     ///
     /// Together, the substitutes have the same count and sum as the real values. All substitutes lie at the
     /// same relative position between their bucket's bounds. If no such position produces the right sum, the
     /// substitute in the overflow bucket is adjusted to make up the difference.
-    fn new_values(&mut self, current: &Histogram) -> Vec<(f64, usize)> {
+    fn take_new_values(&mut self, current: &Histogram) -> Vec<(f64, usize)> {
         self.counts.resize(current.counts.len(), 0);
         let buckets = self.growth(current);
         // The count and the sum are not read atomically. The next call corrects any mismatch.
@@ -142,6 +143,7 @@ impl Reported {
         let max_sum: f64 = buckets.iter().map(|bucket| bucket.upper * bucket.count as f64).sum();
         let position =
             if max_sum > min_sum { ((new_sum - min_sum) / (max_sum - min_sum)).clamp(0.0, 1.0) } else { 0.0 };
+        // What even the upper bounds do not account for must come from the values above the last bound.
         let excess_sum = (new_sum - max_sum).max(0.0);
 
         let mut values = Vec::new();
@@ -217,14 +219,14 @@ mod tests {
                 buckets.observe(Duration::from_micros(*micros));
             }
             let now = buckets.read();
-            let values = reported.new_values(&now);
+            let values = reported.take_new_values(&now);
             sum += values.iter().map(|(value, n)| value * *n as f64).sum::<f64>();
             for (total, new) in counts.iter_mut().zip(counted(&values, &now)) {
                 *total += new;
             }
             assert_eq!(counts, now.counts, "{values:?}");
             assert!((sum - now.sum).abs() < 1e-9, "{sum} of {} by {values:?}", now.sum);
-            assert_eq!(reported.new_values(&now), [], "no value is reported twice");
+            assert_eq!(reported.take_new_values(&now), [], "no value is reported twice");
         }
     }
 
@@ -235,7 +237,7 @@ mod tests {
             (2 * MAX_VALUES_PER_CALL + 1, 0.0007 * (2 * MAX_VALUES_PER_CALL + 1) as f64);
         let mut reported = Reported::default();
         let times: Vec<usize> =
-            (0..4).flat_map(|_| reported.new_values(&now)).map(|(_, times)| times).collect();
+            (0..4).flat_map(|_| reported.take_new_values(&now)).map(|(_, times)| times).collect();
         assert_eq!(times, [MAX_VALUES_PER_CALL as usize, MAX_VALUES_PER_CALL as usize, 1]);
     }
 }

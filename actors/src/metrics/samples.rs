@@ -1,4 +1,7 @@
 //! Metrics in their exported form: values with names and labels.
+//!
+//! A *row* of the table in `table.rs` pairs one value with the descriptors of the metrics that it feeds.
+//! [`ToSamples`] walks that value: each map adds a label value, and each number or histogram becomes a [`Sample`].
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -104,6 +107,7 @@ impl ToSamples for Value {
     }
 }
 
+/// Exports a number as a gauge or as a counter, whichever the row declares.
 impl ToSamples for u64 {
     fn export(&self, row: &[Described], label_values: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
         let is_gauge = row.first().is_some_and(|metric| metric.kind == Kind::Gauge);

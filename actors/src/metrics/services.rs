@@ -168,6 +168,7 @@ impl ByName<KeyedMetrics> {
         let mut counts = StateCounts::default();
         for keyed in self.read().values() {
             let uncertain = UNCERTAIN_REASONS.iter().filter_map(|reason| keyed.lost_states.get(reason));
+            // Refused states are not in this node's `lost_states`, because the receiving node reports them.
             counts.lost += keyed.refused_states + keyed.lost_states.values().sum::<u64>();
             counts.uncertain += uncertain.sum::<u64>();
             counts.held += keyed.states;
