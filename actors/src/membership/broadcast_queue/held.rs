@@ -52,7 +52,8 @@ impl HeldBroadcasts {
         }
     }
 
-    /// Adds a broadcast, and evicts the oldest broadcasts if the limits are exceeded.
+    /// Adds a broadcast, and evicts the oldest broadcasts if the limits are exceeded. A broadcast that exceeds the
+    /// size limit by itself is dropped, and counts as evicted.
     fn push(&mut self, request: BroadcastRequest, config: &Config) {
         // A broadcast that can never fit must not evict the other broadcasts.
         if size(&request) > config.max_user_broadcast_bytes {
@@ -71,6 +72,7 @@ impl HeldBroadcasts {
         }
     }
 
+    /// Removes a broadcast, and reports `reason` to its caller.
     fn remove(&mut self, position: usize, reason: NotSent) {
         if let Some(mut request) = self.requests.remove(position) {
             self.bytes -= size(&request);
@@ -89,6 +91,7 @@ impl BroadcastQueue {
         request.when_alone == WhenAlone::Hold && awaits_first_peer && !has_peer(&view)
     }
 
+    /// Keeps a broadcast until the node has a peer, in place of the held broadcasts that it replaces.
     pub(super) fn hold(&self, mut request: BroadcastRequest) {
         let held = &mut self.state.borrow_mut().held;
         for name in mem::take(&mut request.replaces) {
@@ -100,14 +103,16 @@ impl BroadcastQueue {
 
         // A leave waits while any request has the node's `unsent_token`, but must not wait for a held broadcast.
         request.unsent_token = Arc::default();
-        // A large broadcast does not wait for a gossip round.
-        if !request.gossiped {
+
+        // A large broadcast travels over links, so its caller does not wait for a gossip round.
+        let is_large = !request.gossiped;
+        if is_large {
             report(&mut request, Ok(()));
         }
         held.push(request, &self.node.core.config);
     }
 
-    /// Sends the held broadcasts if the node has a peer.
+    /// Sends the held broadcasts, and reports those that were evicted, if the node has a peer.
     pub(super) fn release_held(&self) {
         let mut state = self.state.borrow_mut();
         let has_held_any = !state.held.requests.is_empty() || state.held.pruned > 0;

@@ -27,10 +27,10 @@ pub(super) struct LargeBroadcast {
 
 impl BroadcastQueue {
     /// Cancels the in-flight large broadcasts that a newer broadcast replaces. A broadcast is replaced if its
-    /// name equals `name` or appears in `replaces`.
+    /// name equals `name` or appears in `replaces`. Also forgets the broadcasts that have finished.
     pub(super) fn invalidate_large(&self, name: Option<&str>, replaces: &[String]) {
         let is_replaced =
-            |old_name: &str| name == Some(old_name) || replaces.iter().any(|name| name == old_name);
+            |old_name: &str| name == Some(old_name) || replaces.iter().any(|replaced| replaced == old_name);
 
         let mut has_cancelled_any = false;
         self.state.borrow_mut().large.retain(|broadcast| {
@@ -43,6 +43,7 @@ impl BroadcastQueue {
             true
         });
 
+        // The cancelled copies still occupy the send queues of the links.
         if has_cancelled_any {
             for link in &self.node.messaging.links.all() {
                 link.purge(&self.node.core, now());

@@ -171,10 +171,13 @@ impl BroadcastQueue {
     /// `name`, or appears in its `replaces`.
     fn broadcast(&self, request: BroadcastRequest) {
         let node = &self.node;
+        // A leave waits for this broadcast for as long as its `unsent_token` exists.
         let BroadcastRequest {
             name, replaces, message, gossiped: fits_into_packet, reply, unsent_token, ..
         } = request;
 
+        // An older broadcast may be relayed, large or gossiped, whichever path this broadcast takes. Relayed
+        // broadcasts are cancelled here, and each path below cancels the other two kinds.
         let replaced_ids = self.state.borrow_mut().stream_fallback.invalidate(name.as_deref(), &replaces);
         node.relays.borrow_mut().replace(&replaced_ids, |queued, outcome| {
             QueuedBroadcast::ended(Some(queued), outcome);
@@ -196,7 +199,7 @@ impl BroadcastQueue {
         }
     }
 
-    /// Queues a broadcast that this node created for gossip.
+    /// Queues a broadcast that this node created for gossip, in place of the gossiped broadcasts that it replaces.
     fn gossip_own(
         &self,
         name: Option<Arc<str>>,
@@ -256,6 +259,7 @@ impl BroadcastQueue {
             return Err(TooLarge { len: bytes.len(), max });
         }
 
+        // These packets replace all gossip rounds, so they go to as many members as those rounds would reach.
         let mut body = vec![0; BODY_OVERHEAD + bytes.len()];
         Packer::body(&mut body).push_encoded(bytes);
 
@@ -335,7 +339,7 @@ impl BroadcastQueue {
         });
     }
 
-    /// Runs a gossip round if one is due.
+    /// Expires the old entries of the stream fallback, and runs a gossip round if one is due.
     fn on_timer(&self) {
         let now = now();
         let mut state = self.state.borrow_mut();
@@ -380,6 +384,7 @@ impl BroadcastQueue {
         // long queue could miss some members, because a small cluster has few nodes to forward them.
         let reaches_all_members = view.alive_count() <= targets.len() + 1;
         let targets_per_packet = if reaches_all_members { targets.len() } else { 1 };
+        // The queue counts each packet as one transmission, however many targets receive it.
         let retransmit_limit = node.core.retransmit_limit().div_ceil(targets_per_packet as u32);
 
         let mut gossip = node.local.gossip.borrow_mut();
@@ -417,7 +422,7 @@ impl BroadcastQueue {
         }
     }
 
-    /// Reports the outcomes that a gossip round would otherwise report.
+    /// Reports the outcomes that a gossip round would report if gossip were enabled.
     fn confirm_without_rounds(&self) {
         let is_alone = self.node.core.view.borrow().alive_count() == 1;
         if is_alone {
@@ -439,6 +444,7 @@ impl BroadcastQueue {
             state.next_round = Some(state.regular_round_after(now(), interval));
         }
 
+        // Speed up for a new membership update or a leave.
         let is_flushing = state.pending_flush.is_some();
         if state.needs_early_round || is_flushing {
             let early_round = now().max(state.last_round + interval / MAX_EARLY_ROUNDS);

@@ -64,18 +64,20 @@ impl BroadcastQueue {
     }
 
     /// Handles a relayed broadcast from a peer, and relays it to the segment of the ring that `header` specifies.
-    /// `is_new` is false if this node has received the broadcast before.
+    /// `is_new` is false if this node has received the broadcast before. Even then, the peer needs an
+    /// acknowledgement, and the segment may be the first that this node is responsible for.
     pub(super) fn on_relay(&self, broadcast: UserBroadcast, header: RelayHeader, is_new: bool) {
         let node = &self.node;
         let id = BroadcastId::of(&broadcast);
         node.relays.borrow_mut().acknowledge(header.seq, header.sender);
 
-        // The rate limit applies only if the segment has members to relay to.
+        // Decide between relaying and gossip. The rate limit applies only if the segment has members to relay to.
         let can_relay = self.can_relay(&broadcast);
         let has_recipients = can_relay && node.relays.borrow().has_members(header.segment);
         let is_relayed = if has_recipients { self.take_relay_token() } else { can_relay };
-        let was_requested = header.seq == REQUESTED_SEQ;
 
+        // A requested broadcast has arrived outside the relay tree, so it makes this node responsible for no segment.
+        let was_requested = header.seq == REQUESTED_SEQ;
         if is_new {
             if is_relayed && was_requested {
                 self.expect_relay(id.clone());
@@ -86,6 +88,8 @@ impl BroadcastQueue {
         if !is_relayed || was_requested {
             return;
         }
+
+        // Queue the broadcast for the members of the segment. `send_relays` sends it at the end of the turn.
         let is_first_segment = self.claim_segment(&id);
         if is_first_segment && has_recipients {
             increment(&node.core.counters.broadcasts_relayed);
@@ -181,8 +185,8 @@ impl BroadcastQueue {
             node.relays.borrow_mut().send(max_size, surroundings, is_received, report_outcome, send_packet);
         });
 
-        let own_unacknowledged = node.relays.borrow().own();
-        node.local.gossip.borrow_mut().set_relayed(own_unacknowledged);
+        let own_unacknowledged_count = node.relays.borrow().own();
+        node.local.gossip.borrow_mut().set_relayed(own_unacknowledged_count);
     }
 
     fn max_body_size(&self) -> usize {

@@ -22,7 +22,7 @@ impl BroadcastQueue {
         self.send_missing();
     }
 
-    /// Keeps a copy of a gossiped broadcast for the members that gossip does not reach.
+    /// Keeps a copy of a gossiped or relayed broadcast, and sends it to the members that datagrams do not reach.
     pub(super) fn keep_for_streams(&self, name: Option<Arc<str>>, message: UserBroadcast) {
         let len = message.kind.len() + message.bytes.len();
         let id = BroadcastId::of(&message);

@@ -71,7 +71,8 @@ impl DelegatesState {
         }
     }
 
-    /// Closes the event queues of all subscribers. Events that are already queued are still delivered.
+    /// Closes the event queues of all subscribers, and drops the shared states. Events that are already queued are
+    /// still delivered.
     pub(crate) fn close(&mut self) {
         for (_, queue) in self.subscribers.drain(..) {
             queue.close();
@@ -79,7 +80,8 @@ impl DelegatesState {
         self.shared_states.clear();
     }
 
-    /// Records `view` as the latest membership view that was published to subscribers.
+    /// Records `view` as the latest membership view that was published to subscribers. If this node has rejoined
+    /// since the previous view, also remembers its former ID.
     fn record_view(&mut self, view: View) {
         let previous_view = std::mem::replace(&mut self.view, view);
         let previous_id = &previous_view.local().id;
@@ -128,7 +130,8 @@ impl Delegates {
     }
 
     /// Queues a batch of membership changes, each with its revision, as events for each subscriber. `view` is the
-    /// result of the changes.
+    /// result of the changes. If the changes do not continue from the last published view, subscribers get a snapshot
+    /// of `view` instead.
     fn publish(&self, changes: &[(u64, Change)], view: View) {
         let mut state = self.state.borrow_mut();
         // Subscribers have already received a snapshot that includes these changes.
@@ -138,8 +141,8 @@ impl Delegates {
 
         state.subscribers.retain(|(_, queue)| !queue.is_closed());
 
-        let next_rev = state.view.rev() + 1;
-        let has_lost_events = changes.first().is_none_or(|(rev, _)| *rev != next_rev);
+        let expected_rev = state.view.rev() + 1;
+        let has_lost_events = changes.first().is_none_or(|(first_rev, _)| *first_rev != expected_rev);
         for (_, queue) in &state.subscribers {
             if has_lost_events {
                 queue.push(MemberEvent::Snapshot(view.clone()), EVENT_BYTES);

@@ -17,6 +17,7 @@ use crate::runtime::{Inbox, NewSubscription};
 /// Returns an unfinished command to the inbox when a panic unwinds. The restart policy limits the attempts.
 struct RetryGuard<'a> {
     inbox: &'a Inbox<ToDelegates>,
+    /// The message that is being prepared. Taking it disarms the guard.
     message: Option<ToDelegates>,
 }
 
@@ -28,7 +29,8 @@ impl Drop for RetryGuard<'_> {
     }
 }
 
-/// Input from peers is never retried, because one message that causes a panic could then stop the node.
+/// Returns whether `message` is a command of the application. Only those are retried. Input from peers is not,
+/// because one message that causes a panic could then stop the node.
 fn is_from_application(message: &ToDelegates) -> bool {
     match message {
         ToDelegates::Share(_)
@@ -62,7 +64,7 @@ impl Delegates {
             self.node.core.hooks.fail_point(DELEGATES, message.kind());
             self.prepare(message);
 
-            // Taking the message disarms the guard.
+            // The second step consumes the message, so a panic from here on is not retried.
             if let Some(message) = guard.message.take() {
                 self.on_message(message);
             }

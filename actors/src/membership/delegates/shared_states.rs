@@ -3,6 +3,8 @@
 //! The application registers one actor for each state, under a key. Delegates asks these actors to export their
 //! states for a peer, and passes the peer's states to them for merging. A typed state travels with a *schema*, a
 //! description of its type, so that a node can refuse a state whose type has different fields.
+//!
+//! A wire protocol without keyed states carries only one state, which belongs to the first registered actor.
 
 use std::mem;
 use std::sync::atomic::Ordering::Relaxed;
@@ -41,7 +43,8 @@ struct ReceivedStates {
 }
 
 impl Delegates {
-    /// Registers an application actor whose state is shared with peers.
+    /// Registers an application actor whose state is shared with peers. If the node already has peers, also requests
+    /// a [catch-up](Self::catch_up_on_shared_states).
     pub(super) fn add_shared_state(&self, mut registration: SharedStateRegistration) {
         let pump = registration.pump.take();
 
@@ -56,7 +59,8 @@ impl Delegates {
         }
     }
 
-    /// Removes the actor that shares its state under `key`, because another actor replaces it.
+    /// Removes the actor that shares its state under `key`, because another actor replaces it. Also removes the
+    /// registrations whose queues have been closed.
     pub(super) fn remove_shared_state(&self, key: &str) {
         let registrations = &mut self.state.borrow_mut().shared_states;
         registrations.retain(|registration| !registration.merges.is_closed());
@@ -102,7 +106,6 @@ impl Delegates {
             .collect();
 
         if !self.node.core.config.wire.has_keyed_states() {
-            // This wire protocol carries only one state, without a key.
             exporters.truncate(1);
         }
         exporters
@@ -213,6 +216,19 @@ fn encode_states(
         encoded = append_schemas(&node.shared, encoded, registrations);
     }
 
+    report_left_out(node, registrations, sizes, &left_out_keys, max);
+    encoded
+}
+
+/// Counts and logs each state that has not fitted into `max` bytes. `sizes` has the key and size of every exported
+/// state. The application gets an event only if the state was not left out of the previous push/pull too.
+fn report_left_out(
+    node: &MembershipNode,
+    registrations: &mut [SharedStateRegistration],
+    sizes: Vec<(&'static str, usize)>,
+    left_out_keys: &[&str],
+    max: usize,
+) {
     for (key, len) in sizes {
         let is_left_out = left_out_keys.contains(&key);
         let was_left_out = replace_left_out(registrations, key, is_left_out);
@@ -226,7 +242,6 @@ fn encode_states(
             node.core.node_events.publish(&NodeEvent::NotShared { key, len, max });
         }
     }
-    encoded
 }
 
 /// Records whether the state `key` is left out of this push/pull. Returns whether it was left out of the last one.

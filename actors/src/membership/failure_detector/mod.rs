@@ -76,8 +76,9 @@ pub(crate) struct FailureDetector {
     /// The send time of the most recent ping that a peer answered. It is stored so that each answered ping is
     /// reported to [`Core::contact`](crate::runtime::Core::contact) only once.
     last_answered_ping: Option<Instant>,
-    /// The earliest time at which the watched member is chosen again.
+    /// The earliest time at which [`update_watch`](Self::update_watch) chooses the watched member again.
     next_watch_update: Instant,
+    /// The streams that are closed unless their members answer within a probe interval.
     silent_streams: RefCell<Vec<SilentStream>>,
 }
 
@@ -138,6 +139,7 @@ impl FailureDetector {
             }
             ToDetector::Newcomer { name, members } => self.on_new_member(&name, members),
             ToDetector::Refuted(member) => detector.borrow_mut().refuted(&member.id),
+            // In a name conflict, both the member that holds the name and the node that claims it are probed.
             ToDetector::ProbeHolder(id) => detector.borrow_mut().claimed(*id, now),
             ToDetector::ProbeClaimant(member) => detector.borrow_mut().claimant(member, now),
             ToDetector::Stats { reply } => {
@@ -173,6 +175,7 @@ impl FailureDetector {
         }
     }
 
+    /// Sends a ping that another part of the node has requested. A dead member may also get a UDP check.
     fn on_ping_request(&self, id: NodeId, addr: SocketAddr, follow_up: AfterPing) {
         let member_state = self.node.core.view.borrow().get(id.name()).map(|member| member.state);
         if member_state == Some(MemberState::Dead) {
@@ -250,12 +253,14 @@ impl FailureDetector {
                 };
                 self.end_ping(seq, Err(error));
             }
+            // A node that claims a member's name has answered its probe.
             Action::Found { alive } => node.shared.push_update(ToState::Alive { alive, answered: true }),
             Action::UdpLost { id } => self.on_answer_only_over_stream(&id),
         }
     }
 
-    /// Reports a failed probe to NodeState, which then suspects the member.
+    /// Reports a failed probe to NodeState, which then suspects the member. If the member's host is unreachable, also
+    /// adds its packet stream to `silent_streams`.
     fn report_failed_probe(&self, id: NodeId, incarnation: u32, evidence: Evidence) {
         let detector = self.node.detector.borrow();
         let pinged_at = detector.missed_since(&id).unwrap_or_else(now);
@@ -309,6 +314,7 @@ impl FailureDetector {
             return;
         };
 
+        // A test of UDP must bypass the usual route, which may be a packet stream.
         let is_udp_test = matches!(follow_up, AfterPing::ReportBlockedUdp(_) | AfterPing::TestUdp);
         let via = if is_udp_test { Via::Udp } else { Via::Route };
         self.state.borrow_mut().pings.insert(seq, follow_up);
@@ -344,6 +350,7 @@ impl FailureDetector {
                 self.on_failed_udp_check(&member);
                 self.report_udp_loss(&member);
             }
+            // An answered check needs no action here, because Transport records each ack that arrives over UDP.
             AfterPing::FallBackToStreams(_) | AfterPing::ReportBlockedUdp(_) | AfterPing::TestUdp => {}
         }
     }
@@ -372,15 +379,18 @@ impl FailureDetector {
         }
     }
 
-    /// Starts, advances or ends the probe rounds that are due.
-    fn on_timer(&mut self) {
-        let node = &self.node;
-        let stalls = node.core.counters.stalls.load(Relaxed);
+    /// Worsens the local health score if this node has stalled since the last turn.
+    fn penalize_new_stalls(&mut self) {
+        let stalls = self.node.core.counters.stalls.load(Relaxed);
         if stalls > self.handled_stalls {
-            node.detector.borrow_mut().doubt(HEALTH_PENALTY);
+            self.node.detector.borrow_mut().doubt(HEALTH_PENALTY);
             self.handled_stalls = stalls;
         }
+    }
 
+    /// Starts, advances or ends the probe rounds that are due.
+    fn on_timer(&self) {
+        let node = &self.node;
         let actions = {
             let view = node.core.view.borrow();
             let rng = &mut *node.local.rng.borrow_mut();
@@ -469,7 +479,7 @@ impl FailureDetector {
 impl Actor for FailureDetector {
     type Context = Context<Self>;
 
-    /// Fails the pending pings, so that their callers get an error.
+    /// Drops the pending pings with their reply channels, so that their callers get an error.
     fn stopped(&mut self, _: &mut Context<Self>) {
         self.state.take();
     }
@@ -495,6 +505,7 @@ impl StreamHandler<Wakeup> for FailureDetector {
 
         self.node.core.hooks.fail_point(DETECTOR, "tick");
         self.abandon_silent_streams();
+        self.penalize_new_stalls();
         self.on_timer();
         self.update_watch();
         self.end_turn();

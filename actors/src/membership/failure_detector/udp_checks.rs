@@ -58,7 +58,8 @@ impl FailureDetector {
         }
     }
 
-    /// Counts an unanswered UDP ping to the member `id` towards a fallback to streams.
+    /// Counts an unanswered UDP ping to the member `id` towards a fallback to streams. If one more failure would
+    /// cause the fallback, also tests UDP with another member.
     pub(super) fn on_failed_udp_check(&self, id: &NodeId) {
         let node = &self.node;
         let is_udp_working = false;

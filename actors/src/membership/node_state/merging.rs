@@ -2,6 +2,9 @@
 //!
 //! A peer's state is first checked, and then queued. Each turn of the NodeState actor merges one batch of records
 //! from the queue, so that the actor stays responsive.
+//!
+//! Throughout this module, `is_admitted` means that the application has already admitted the peer as a member. A join
+//! is *tentative* if the joining peer may still refuse it after it has seen this node's state.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -147,6 +150,7 @@ impl NodeState {
         let mut state = self.state.borrow_mut();
         push_pull::admit(&state.members, &peer_state.header)?;
 
+        // Check the peer's own record, if its state has one. A dialling peer must not use another member's name.
         let sender = peer_state.sender().map_err(|_| Refusal::Wire)?;
         if let Some(sender) = sender {
             push_pull::admit_address(&state.members, &sender.alive)?;
@@ -157,8 +161,8 @@ impl NodeState {
             }
         }
 
-        // If the wire protocol has no instance IDs, the state from a dialling peer may contain an outdated
-        // record of this node.
+        // Check that the peer lists no rival, which is another node with this node's name. If the wire protocol has
+        // no instance IDs, an outdated record of this node would look like a rival, so only a join is checked.
         let can_detect_rival = config.wire.has_instances() || reason == Some(PushPull::Join);
         if can_detect_rival && let Some(rival) = push_pull::rival(state.members.local(), peer_state) {
             state.report_conflict(rival);
@@ -198,6 +202,7 @@ impl NodeState {
     /// Merges the records of one state, and deducts each from `budget`, until either runs out. Returns the number
     /// of records that took the [fast path](Self::try_fast_merge).
     fn merge_records(&self, merge: &mut PendingMerge, budget: &mut usize, now: Instant) -> u64 {
+        // A quiet merge does not gossip the members that it adds.
         let is_quiet = self.is_push_pull_enabled() && self.is_catching_up(merge, now);
 
         let mut fast_merges = 0;
@@ -231,6 +236,7 @@ impl NodeState {
     /// join together would gossip n * n records.
     fn is_catching_up(&self, merge: &PendingMerge, now: Instant) -> bool {
         let Some(outbound) = &merge.outbound else {
+            // The peer has dialled this node. If the peer is joining, its members are new to the cluster.
             let is_peer_joining = merge.peer_state.header.join;
             return !is_peer_joining && self.state.borrow().schedule.is_learning(now);
         };
@@ -282,7 +288,8 @@ impl NodeState {
             }
             PushPull::AntiEntropy | PushPull::Differences => {
                 let mut state = self.state.borrow_mut();
-                if state.members.roster().digest() != table_before.digest {
+                let has_found_missed_updates = state.members.roster().digest() != table_before.digest;
+                if has_found_missed_updates {
                     state.schedule.anti_entropy.helped(&self.node.core.config, now);
                 }
             }

@@ -174,6 +174,7 @@ impl NodeState {
     }
 
     fn on_alive(&self, alive: Alive, now: Instant) {
+        // Shortly after its join, this node does not gossip the members that it learns, because its peers know them.
         let is_quiet = self.state.borrow().schedule.is_learning(now);
         let record = Remembered { alive, state: MemberState::Alive };
         self.merge_record(record, is_quiet, None, now);
@@ -198,6 +199,7 @@ impl NodeState {
     }
 
     fn on_dead(&self, dead: &Dead, now: Instant) {
+        // Both calls do nothing unless the message is about this node.
         if !dead.is_left() {
             self.note_if_self_declared_dead(&dead.id, &dead.from, now);
             self.report_if_own_death(&dead.id, dead.incarnation, Some((&dead.by, dead.evidence)));
@@ -254,8 +256,8 @@ impl NodeState {
         self.node.joining.attempts.is_withdrawn.load(Relaxed)
     }
 
-    /// Applies a decision to the membership table and performs the resulting actions. All code in this
-    /// function must be infallible.
+    /// Applies a decision to the membership table and performs the resulting actions. A
+    /// [withdrawn](Self::is_withdrawn) node discards its refutations. All code in this function must be infallible.
     fn carry_out(&self, decision: Decision, now: Instant) {
         if decision.refutes() && self.is_withdrawn() {
             return;
@@ -267,15 +269,18 @@ impl NodeState {
         let member_count = state.members.roster().present();
         drop(state);
 
-        let has_peer_update = actions.iter().any(|action| gossips_alive_peer(action, &local_name));
-        let returned_members = count_returned_members(&actions, has_peer_update);
-        if has_peer_update || actions.iter().any(|action| self.counts_as_alive_message(action)) {
+        // Evaluate the actions first, because performing them consumes them.
+        let has_alive_peer = actions.iter().any(|action| gossips_alive_peer(action, &local_name));
+        let returned_members = count_returned_members(&actions, has_alive_peer);
+        if has_alive_peer || actions.iter().any(|action| self.counts_as_alive_message(action)) {
             increment(&self.node.core.counters.msg_alive);
         }
 
         for action in actions {
             self.perform(action, &local_name, member_count, now);
         }
+
+        // Returning members suggest that this node has missed updates. With `compare_views`, anti-entropy finds those.
         if returned_members > 0 && !self.node.core.config.compare_views {
             self.on_members_returned(returned_members, now);
         }
@@ -302,6 +307,7 @@ impl NodeState {
             MembershipAction::Send { to, run, message } => {
                 node.local.send_messages(to, run, &[message], Piggyback::No, None);
             }
+            // Each refutation by this node lowers its health.
             MembershipAction::LowerHealth => {
                 increment(&node.core.counters.refutations);
                 node.shared.command(ToDetector::LowerHealth);
@@ -329,7 +335,8 @@ impl NodeState {
         }
     }
 
-    /// Reports a change of the table, and queues it for [`publish`](Self::publish).
+    /// Reports a change of the table, and queues it for [`publish`](Self::publish). If a member has died, also closes
+    /// its streams, and makes it a target for reconnect attempts.
     fn record_change(&self, rev: u64, change: Change, member_count: usize, now: Instant) {
         let node = &self.node;
         let mut state = self.state.borrow_mut();
@@ -423,7 +430,8 @@ impl NodeState {
         self.state.borrow_mut().members.on_time(now, &mut self.node.local.rng.borrow_mut())
     }
 
-    /// Publishes a new membership view, and then sends subscribers the changes since the previous view.
+    /// Publishes a new membership view if the table has changed. Then passes the changes since the previous view to
+    /// the links, the join state and the subscribers.
     fn publish(&self) {
         let mut state = self.state.borrow_mut();
         if state.members.version() == state.published_version && state.unpublished_changes.is_empty() {
@@ -441,13 +449,17 @@ impl NodeState {
 
         self.update_links(&changes, &view.local().id);
         if cfg!(feature = "testing") {
-            for (rev, change) in &changes {
-                let label = format_args!("{} {rev}", view.local().id);
-                self.node.core.hooks.record("event", &label, describe_change(change).as_bytes());
-            }
+            self.trace_changes_for_tests(&changes, &view.local().id);
         }
         self.node.joining.attempts.publish(&self.node.shared, &view);
         self.node.shared.command(ToDelegates::Events { changes, view });
+    }
+
+    fn trace_changes_for_tests(&self, changes: &[(u64, Change)], local_id: &NodeId) {
+        for (rev, change) in changes {
+            let label = format_args!("{local_id} {rev}");
+            self.node.core.hooks.record("event", &label, describe_change(change).as_bytes());
+        }
     }
 
     /// Makes `view` the node's current view, and reports if it has a different oldest member.
@@ -527,7 +539,8 @@ impl actix::Supervised for NodeState {}
 
 impl Child for NodeState {
     fn boot(&mut self, ctx: &mut Context<Self>) {
-        if self.node.core.counters.size_local.load(Relaxed) == 0 {
+        let is_state_measured = self.node.core.counters.size_local.load(Relaxed) != 0;
+        if !is_state_measured {
             self.measure_own_state();
         }
         self.set_timer(now());

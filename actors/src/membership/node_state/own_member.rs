@@ -18,7 +18,8 @@ use crate::joining::drain;
 use crate::public_types::UpdateError;
 
 impl NodeState {
-    /// Changes this node's own record.
+    /// Changes this node's own record: either its IP address, or its tags and metadata. A tag or metadata value of
+    /// `None` stands for no change.
     pub(super) fn update_own_record(&self, update: OwnUpdate, now: Instant) -> Result<(), UpdateError> {
         let OwnUpdate { tags, tag_changes, meta, ip, drain: drain_command } = update;
         let tags = tags.or_else(|| self.changed_tags(tag_changes));
@@ -75,7 +76,7 @@ impl NodeState {
     }
 
     /// Sets or clears the drain tag in the tags of an update. `command` is an operator's command to begin (`true`) or
-    /// end a drain. Without a command, an earlier drain stays.
+    /// end a drain. Without a command, an earlier drain stays. `None` as the tags or the result means no change.
     fn tags_with_drain(&self, tags: Option<Tags>, command: Option<bool>) -> Option<Tags> {
         let mut tags = match (tags, command) {
             (Some(tags), _) => tags,
@@ -84,6 +85,7 @@ impl NodeState {
         };
 
         if command.is_some() || self.node.joining.drain.is_on() {
+            // Without a command, the new tags must keep the tag of the running drain.
             let is_draining = command.unwrap_or(true);
             drain::set_tag(&mut tags, is_draining);
         }
@@ -98,6 +100,7 @@ impl NodeState {
 
         let result = match self.decide_force_leave(name, now) {
             Ok(decision) => {
+                // For a member that is listed as dead, the change of the table records the forced leave.
                 if !is_listed_as_dead && !self.node.shared.is_declared_gone(name) {
                     self.record_force_leave(name, now);
                 }
@@ -112,6 +115,8 @@ impl NodeState {
         result
     }
 
+    /// Looks for the member in the table, then among the dead members that only peers list, and then among the members
+    /// from before this node's restart.
     fn decide_force_leave(&self, name: &str, now: Instant) -> Result<Decision, ForceLeaveError> {
         let members = &self.state.borrow().members;
         let result = members.force_leave(name, now);
@@ -157,6 +162,7 @@ impl NodeState {
 
     /// Rejoins the cluster under a new instance ID, if this node has left.
     pub(super) fn rejoin(&self, now: Instant) {
+        // Peers keep encrypting packets for the old instance for a while, and Transport must recognize those.
         let former_run = self.state.borrow().members.local().id.run();
         self.node.shared.command(ToTransport::FormerRun(former_run));
 

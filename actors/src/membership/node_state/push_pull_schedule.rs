@@ -146,11 +146,11 @@ impl NodeState {
     /// backlog, because the digests keep changing.
     pub(super) fn catch_up_if_due(&self, now: Instant) {
         let MembershipState { members, schedule, .. } = &mut *self.state.borrow_mut();
-        let is_due = match schedule.next_catch_up {
-            Some(due) if now < due => return,
-            Some(_) => true,
-            None => false,
-        };
+        if schedule.next_catch_up.is_some_and(|due| now < due) {
+            return;
+        }
+        // The schedule stays empty unless the backlog persists.
+        let is_backlog_new = schedule.next_catch_up.is_none();
         schedule.next_catch_up = None;
 
         let config = &self.node.core.config;
@@ -162,11 +162,11 @@ impl NodeState {
             return;
         }
 
-        // If no catch-up was scheduled, the backlog is new, and the first catch-up follows after a short delay.
+        // Schedule the next catch-up. For a new backlog, that is the first one, which follows after a short delay.
         let rng = &mut *self.node.local.rng.borrow_mut();
-        let delay_factor = if is_due { 1.0 } else { FAST_CATCH_UP_FACTOR };
+        let delay_factor = if is_backlog_new { FAST_CATCH_UP_FACTOR } else { 1.0 };
         schedule.next_catch_up = Some(now + catch_up_delay(config, delay_factor, rng));
-        if !is_due {
+        if is_backlog_new {
             return;
         }
 
@@ -215,7 +215,8 @@ impl NodeState {
         self.state.borrow_mut().schedule.learning_until = None;
     }
 
-    /// Schedules a follow-up push/pull with the seed through which this node joined.
+    /// Schedules a follow-up push/pull with the seed through which this node joined, and extends the
+    /// [learning period](PushPullSchedule::is_learning) until that push/pull has ended.
     ///
     /// The delay is half of the time that has elapsed since the join started, so a slow join leads to a
     /// longer delay. This is intended, because a slow join suggests that many other nodes are joining through
@@ -318,6 +319,7 @@ pub(super) fn count_returned_members(actions: &[MembershipAction], has_raised_in
         has_changes = true;
         match change {
             Change::Refuted(_) => returned += 1,
+            // A new node starts with incarnation 1, so a higher number suggests a member that has been here before.
             Change::Joined(member) if member.incarnation > 1 => returned += 1,
             _ => {}
         }

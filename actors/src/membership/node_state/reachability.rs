@@ -50,6 +50,7 @@ impl NodeState {
     /// when it becomes reachable again.
     pub(super) fn check_reachability(&self, now: Instant) {
         let node = &self.node;
+        // Clear the flag even if this node is not accused, so that an old probe does not count for a later accusation.
         let was_probed = node.core.contact.take_probed();
         let MembershipState { members, reachability, .. } = &mut *self.state.borrow_mut();
         let is_accused = !reachability.is_calm();

@@ -93,6 +93,7 @@ async fn ping(node: &MembershipNode, name: &Name, addr: SocketAddr) -> bool {
 async fn reconnect_to_seed(node: &MembershipNode, seed_addr: SocketAddr) -> bool {
     match lookup::resolve_seed_again(&node.joining, seed_addr).await {
         Ok(Some((addr, expected_name))) => {
+            // Unlike a join, a rejoin refuses a peer that does not belong to this node's former cluster.
             let reason = if expected_name.is_some() { PushPull::Rejoin } else { PushPull::Join };
             push_pull(node, addr, expected_name, reason).await
         }

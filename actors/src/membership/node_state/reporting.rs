@@ -1,4 +1,7 @@
 //! Reports membership changes to the log, the metrics and the suspicion history.
+//!
+//! A suspicion whose evidence is *silence* means that the member's whole host does not respond. Such a member is
+//! reported as unreachable rather than suspected.
 
 use std::time::Instant;
 
@@ -209,7 +212,7 @@ impl NodeState {
         log!(self.node.core, LogLine::Suspected, info, %by, %evidence, "a peer suspected this node; refuting");
     }
 
-    /// Reports to the log and to the contact clock that peers have declared this node dead. Does nothing if
+    /// Logs that peers have declared this node dead, and makes a flapping node pause its work. Does nothing if
     /// `id` is not this node. A death is reported once per incarnation, even if this node has already refuted
     /// a suspicion in that incarnation.
     ///
@@ -231,6 +234,7 @@ impl NodeState {
         self.last_dead_incarnation.set(incarnation);
 
         let (accuser, evidence) = accusation.unzip();
+        // Full evidence shows that this node is at fault, rather than the accuser or its network.
         let may_be_conclusive = evidence.is_none_or(Evidence::is_full);
         if may_be_conclusive {
             self.doubt_contact_if_flapping();

@@ -35,8 +35,7 @@ pub(crate) async fn serve(
     from: SocketAddr,
 ) {
     let mut stream = FramedStream::new(&node.local, connection);
-    let limits = &permit.limits;
-    stream.source_memory = limits.sources.borrow().stream_memory(from);
+    stream.source_memory = permit.limits.sources.borrow().stream_memory(from);
 
     let result = serve_kind(&node, &permit, &mut stream, from).await;
     if let Err(failure) = result
@@ -49,6 +48,7 @@ pub(crate) async fn serve(
     drop(permit);
 }
 
+/// Reads the handshake, and runs the protocol for the kind of stream that it names.
 async fn serve_kind(
     node: &Rc<TransportNode>,
     permit: &StreamPermit,
@@ -94,8 +94,7 @@ async fn serve_push_pull(
     };
 
     if let Some(credentials) = credentials {
-        let limits = &permit.limits;
-        key_commands::hand_over(node, limits, id.clone(), addr, credentials);
+        key_commands::hand_over(node, &permit.limits, id.clone(), addr, credentials);
     }
 
     if supports_join_checks(node) {
@@ -105,7 +104,8 @@ async fn serve_push_pull(
     Ok(())
 }
 
-/// Answers the ping in `frame`, unless it is addressed to another node.
+/// Answers the ping in `frame`, unless it is addressed to another node. Then asks FailureDetector to check whether
+/// UDP reaches the sender.
 async fn answer_ping(
     node: &TransportNode,
     stream: &mut FramedStream<'_>,
@@ -114,6 +114,7 @@ async fn answer_ping(
 ) -> Result<(), StreamError> {
     let wire = node.core.config.wire;
     let Message::Ping(ping) = wire.decode(frame)? else { return Err(WireError::Kind.into()) };
+    // This waits while a test has injected a fault for the peer.
     stream.await_member_faults(from, &ping.from).await?;
     if !node.core.view.borrow().local().id.answers_to(&ping.target) {
         return Ok(());
@@ -139,6 +140,7 @@ async fn receive_user_message(
     stream: &mut FramedStream<'_>,
     from: SocketAddr,
 ) -> Result<(), StreamError> {
+    // The size of a ping serves as the allowance for the message's header.
     let max_size = node.core.config.max_message_size + MAX_PING;
     let frame = stream.read_frame(max_size).await?;
     // The first byte is the kind of the message.

@@ -1,5 +1,8 @@
 //! Accepts incoming streams, up to the `max_streams` limit. Capacity is shared fairly between source
 //! addresses, and accept errors trigger a backoff.
+//!
+//! A new connection first waits in `limits.sources` if its address has too many streams. It then waits in the queue
+//! `accepted`, until Transport spawns a task that serves it.
 
 use std::io;
 use std::net::SocketAddr;
@@ -73,6 +76,7 @@ impl TransportState {
                 rejected += 1;
             }
             if rejected == MAX_REJECTED_PER_TURN {
+                // The listener has not returned `Pending`, so it would not wake this task for the remaining streams.
                 cx.waker().wake_by_ref();
                 break;
             }
@@ -87,6 +91,7 @@ impl TransportState {
 
     /// Returns whether a stream is queued, and the limit on open streams allows it to be served.
     pub(super) fn can_serve_stream(&self) -> bool {
+        // Unlike `has_room`, this counts only the open streams, and none of the queued streams.
         !self.accepted.is_empty() && self.limits.has_room(StreamUse::Served, 0)
     }
 

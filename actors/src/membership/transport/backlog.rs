@@ -101,7 +101,9 @@ impl Retry {
     /// Records a failed attempt. Returns whether the packet should wait longer, or false if all retries are used up.
     fn on_failure(&mut self, now: Instant) -> bool {
         match self.due {
+            // This is the packet's first failure.
             None => self.remaining = RETRIES,
+            // An attempt before the retry is due does not use up a retry.
             Some(due) if now < due => return true,
             Some(_) => {}
         }
@@ -152,13 +154,15 @@ impl Backlog {
             || self.retry.due.is_some_and(|due| due <= Instant::now())
     }
 
+    /// Returns whether the handlers can take all messages of `packet`. If not, Transport is woken when they can.
     fn handlers_have_room(&self, local_messaging: &MessagingLocal, packet: &WaitingPacket) -> bool {
         let handlers = &local_messaging.handlers.table;
         let waker = self.waker.as_ref().unwrap_or(Waker::noop());
         packet.content.parts.kinds().all(|kind| handlers.poll_capacity(kind, packet.message_count, waker))
     }
 
-    /// Adds a packet. If the backlog is full, the packet is dropped and counted.
+    /// Adds a packet, and schedules a pause request to its sender if necessary. If the backlog is full, the packet is
+    /// dropped and counted.
     fn push(&mut self, core: &Core, content: Direct, senders: Senders) {
         let message_count = content.parts.count();
         let size = memory_size(&content);
@@ -202,6 +206,8 @@ impl Backlog {
             if should_wait {
                 return None;
             }
+
+            // The retries are used up. The packet is delivered anyway, and the full handlers lose their messages.
             for kind in packet.content.parts.kinds() {
                 local_messaging.handlers.table.stop_waiting(kind, packet.message_count);
             }
@@ -244,6 +250,8 @@ impl Transport {
             {
                 Senders::verified(&member)
             }
+            // The packet names a member, but may be forged. Verifying it takes a ping, so the rate limit for
+            // non-members applies.
             Some(member) => {
                 let has_room_to_wait = Rc::strong_count(&backlog.verification_lock) <= MAX_UNVERIFIED;
                 let may_verify = has_room_to_wait && non_member_limit.take(now());
@@ -303,7 +311,8 @@ impl Transport {
     /// Delivers each message in a packet to its handler.
     fn deliver_packet(&self, packet: &WaitingPacket) {
         for (kind, bytes) in packet.content.parts.parts() {
-            let sender = if kind.is_empty() { &packet.senders.untyped } else { &packet.senders.typed };
+            let is_untyped = kind.is_empty();
+            let sender = if is_untyped { &packet.senders.untyped } else { &packet.senders.typed };
             let message = UnlinkedMessage { bytes, reliable: false, reply: None };
             self.node.local_messaging.deliver_unlinked(sender, kind, message);
         }

@@ -61,7 +61,8 @@ pub(super) struct JoinCheck<'a> {
 }
 
 impl<'a> JoinCheck<'a> {
-    /// Returns `None` if the peer at `addr` need not be asked, or cannot be.
+    /// Returns the check to run, or `None` if the peer at `addr` need not be asked. If the peer does not support
+    /// checks, records a default report for it, and also returns `None`.
     pub(super) fn begin(
         node: &'a TransportNode,
         stream: FramedStream<'a>,
@@ -105,6 +106,7 @@ impl<'a> JoinCheck<'a> {
         let node = self.node;
         let _turn = take_turn(node, status, round_trip).await;
         if !node.joining.attempts.needs_dial(status) {
+            // Another peer has already dialled this node, or the search has ended.
             self.finish(PeerReport { status, dial: Dial::Succeeded });
             return;
         }
@@ -121,6 +123,7 @@ impl<'a> JoinCheck<'a> {
     /// Asks a peer of version 0.1.4 whether it was ever ready.
     async fn ask_over_link(self) {
         let node = self.node;
+        // Neither the peer's status nor the round-trip time is known yet.
         let _turn = take_turn(node, PeerStatus::Searching, Duration::ZERO).await;
         if node.joining.attempts.has_ready_peer() {
             return;
@@ -147,7 +150,8 @@ impl<'a> JoinCheck<'a> {
     }
 }
 
-/// Waits for the peer's turn, but not for long, because a slow or broken peer must not delay the start.
+/// Waits for the peer's [turn](CheckTurns), but not for long, because a slow or broken peer must not delay the start.
+/// Returns `None` after a timeout, in which case the caller proceeds out of turn.
 async fn take_turn(
     node: &TransportNode,
     status: PeerStatus,
@@ -168,18 +172,19 @@ pub(super) async fn serve(
     joiner: NodeId,
     addr: SocketAddr,
 ) -> Result<(), StreamError> {
+    // The first question is an empty frame, which asks for this node's status.
     stream.read_frame(MAX_FRAME).await?;
     let status_code = node.joining.attempts.own_status() as u8;
     stream.write(&[&[status_code]]).await?;
 
+    // The second question asks this node to dial the joiner.
     let question = stream.read_frame(MAX_FRAME).await?;
     let millis_bytes = question.first_chunk().ok_or(WireError::Truncated)?;
     let requested_limit = Duration::from_millis(u32::from_be_bytes(*millis_bytes).into());
     let deadline = Instant::now() + requested_limit.min(node.core.config.tcp_timeout);
 
     let seq = node.local.rng.borrow_mut().random();
-    let limits = &permit.limits;
-    let dial = match limits.permit(StreamUse::Own, None) {
+    let dial = match permit.limits.permit(StreamUse::Own, None) {
         Some(dial_permit) => {
             let outcome = streams::ping(&node.local, &dial_permit, seq, joiner, addr, deadline).await;
             if outcome == DialOutcome::Answered { Dial::Succeeded } else { Dial::Failed }

@@ -2,7 +2,10 @@
 //! mode.
 //!
 //! Each command uses an encrypted stream of its own, on which the receiver responds with its status. A node sends
-//! commands during a cluster-wide rotation, and to update a node that has joined with an outdated key or label.
+//! commands during a cluster-wide rotation, and to update a node that has joined with an outdated key or label. Such
+//! an update is called a *hand-over*.
+//!
+//! The wire format calls a command an *order*, and a status a *standing*. An encrypted stream is *sealed*.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -93,13 +96,14 @@ async fn exchange(
     Ok(native::decode_standing(&response)?)
 }
 
-/// Receives a key rotation command from a peer and executes it.
+/// Receives a key rotation command from a peer, executes it, and responds with this node's status.
 pub(crate) async fn serve(
     node: &Rc<TransportNode>,
     stream: &mut FramedStream<'_>,
     from: SocketAddr,
 ) -> Result<(), StreamError> {
     let AddressedCommand { from: sender, to, order: command } = read_command(stream).await?;
+    // This waits while a test has injected a fault for the peer.
     stream.await_member_faults(from, &sender).await?;
 
     let credentials = &node.shared.credentials;
@@ -108,7 +112,7 @@ pub(crate) async fn serve(
     let refusal = if to != local_id {
         Some("the command is addressed to a different node".into())
     } else if is_hand_over && credentials.is_ahead_of(&command) {
-        // The command would undo steps of a manual rotation, so it is ignored.
+        // The command would undo steps of a manual rotation, so it is ignored without a refusal.
         None
     } else {
         credentials.apply(&command).await.err()
@@ -152,6 +156,7 @@ async fn read_command(stream: &mut FramedStream<'_>) -> Result<AddressedCommand,
 fn is_hand_over(command: &RotationCommand, stream: &FramedStream<'_>) -> bool {
     match command {
         RotationCommand::Use(key) => stream.key() != Some(*key),
+        // `Say` switches the label that the node sends, as `Use` switches its key.
         RotationCommand::Say(label) => stream.label() != label.as_bytes(),
         _ => false,
     }
@@ -186,7 +191,7 @@ pub(crate) fn hand_over(
 
     let current_label = current.labels.own;
     if credentials.label.as_ref().is_some_and(|used| used.label() != current_label.as_bytes()) {
-        // The node must first accept the label, and then send it.
+        // The node must first accept the label (`Hear`), and then send it (`Say`).
         commands.push(RotationCommand::Hear(current_label.clone()));
         commands.push(RotationCommand::Say(current_label));
     }
@@ -255,8 +260,8 @@ fn warn_if_key_is_missing(
     let local = &node.local;
     let node = node.clone();
     local.spawn("hand over", async move {
-        let response =
-            send(&node, &permit, joiner.clone(), addr, RotationCommand::Tell, Some(credentials)).await;
+        let status_query = RotationCommand::Tell;
+        let response = send(&node, &permit, joiner.clone(), addr, status_query, Some(credentials)).await;
         // Without a response, nothing is known. A node that lacks the key also logs the packets that it drops.
         let lacks_key = response.is_ok_and(|status| !status.keys.contains(&key));
         if lacks_key {

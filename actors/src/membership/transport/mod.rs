@@ -106,10 +106,12 @@ impl TransportState {
             return true;
         }
 
+        // The actor must also run when a stream frees its permit, or a handler has capacity again.
         keep_waker(&mut self.limits.waker.borrow_mut(), cx.waker());
         keep_waker(&mut self.backlog.waker, cx.waker());
         let can_deliver = self.backlog.is_ready(&node.local_messaging);
 
+        // Packets are held back while the socket would block.
         let mut held_packets = node.local.held_packets.borrow_mut();
         let is_writable = held_packets.poll_writable(endpoint, cx);
         let can_send =
@@ -134,6 +136,7 @@ pub(crate) struct TransportNode {
     former_instances: RefCell<FormerInstances>,
     /// Limits the memory used by push/pull replies that are being sent.
     state_reply_memory: Semaphore,
+    /// Lets only one peer at a time dial this node for a [join check](join_check).
     check_turns: CheckTurns,
     /// Passes the packets that arrive on packet streams to the actor.
     stream_packets: mpsc::Sender<StreamPacket>,
@@ -262,6 +265,7 @@ impl Transport {
         self.node.local.spawn("order", task);
     }
 
+    /// Spawns a task that joins the node at `addr`, replies with the result, and then runs any [`JoinCheck`].
     fn start_join(
         &self,
         addr: SocketAddr,
@@ -406,6 +410,7 @@ impl Child for Transport {
 
 impl StreamHandler<Wakeup> for Transport {
     fn handle(&mut self, _: Wakeup, _: &mut Context<Self>) {
+        // Retry the packets for which the socket would have blocked, before any new packet is sent.
         self.node.local.send_held();
         let inbox = &self.node.shared.mailboxes.transport;
         self.node.core.turn(TRANSPORT, inbox, |message| self.on_message(message));

@@ -56,6 +56,8 @@ pub(crate) async fn try_other_keys(
             break;
         }
     }
+
+    // Either this attempt or a concurrent attempt may have switched the key.
     primary_key(node) != refused_key
 }
 

@@ -121,6 +121,7 @@ impl Transport {
         let wire = node.core.config.wire;
         let mut codec = node.local.codec();
         let is_encryption_optional = codec.is_open();
+        // The allowance limits the responses by the size of this packet, which prevents amplification attacks.
         let mut allowance = Allowance::new(packet.len(), codec.least_overhead()).speaking(wire);
 
         let view = node.core.view.borrow();
@@ -138,6 +139,8 @@ impl Transport {
 
         for part in PacketMessages::of(body)? {
             let part = part?;
+
+            // The messages of the broadcast relay protocol have a decoder of their own.
             if supports_relays && let Some(message) = native::decode_relay(part) {
                 if is_replayable {
                     return Err(WireError::Unaddressed);
@@ -232,6 +235,7 @@ impl Transport {
         Ok(())
     }
 
+    /// Records what the ack of a ping proves about the network, and passes the ack to FailureDetector.
     fn dispatch_ping_ack(&self, ack: Ack, from: SocketAddr, sender_run: u64) {
         let node = &self.node;
         let Ack { seq, payload, digest } = ack;
@@ -263,7 +267,8 @@ impl Transport {
 
     fn dispatch_suspect(&self, suspect: Suspect, from: SocketAddr) -> Result<(), ProbeDropReason> {
         let node = &self.node;
-        // Such a message applies only to this node's own probe, and is not a membership update.
+        // A peer that has pinged a member for this node uses a suspect message without helpers to report that the
+        // member's host is unreachable. That message applies only to this node's probe, and is no membership update.
         let is_indirect_ping_result = suspect.evidence == Evidence::Silent { helpers: 0 };
 
         if is_indirect_ping_result {
@@ -313,7 +318,7 @@ impl Transport {
     }
 
     /// Checks that a ping is addressed to this node and may be answered. Returns whether gossip may be
-    /// piggybacked on the ack.
+    /// piggybacked on the ack. Also records that a probe has arrived, for this instance or for a former instance.
     fn check_ping(
         &self,
         ping: &Ping,

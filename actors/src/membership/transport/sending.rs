@@ -1,5 +1,8 @@
 //! Sends user datagrams, and implements their backpressure. This node asks peers to pause their user
 //! datagrams, and it honours pause requests from peers.
+//!
+//! The queued packets for one node are encoded into a [`PacketBatch`], which one system call can send. If a *packet
+//! stream*, a TCP connection that replaces UDP, leads to that node, the packets are written to the stream instead.
 
 use std::collections::VecDeque;
 use std::io;
@@ -74,7 +77,7 @@ impl Transport {
             let Some(first) = packets.front() else { return };
 
             let Target { addr, run, .. } = first.to;
-            if self.is_stream_busy(addr, run) {
+            if self.defer_if_stream_is_busy(addr, run) {
                 // The stream ends this pause early when it has room again.
                 node.shared.datagrams.pause(addr, run, now() + node.core.config.probe_timeout);
                 self.put_back(packets.into_iter());
@@ -90,9 +93,9 @@ impl Transport {
         }
     }
 
-    /// Returns whether a packet stream, which replaces UDP, leads to `addr` and has no room for user datagrams. If
-    /// so, the stream remembers that the datagrams for the instance `run` are waiting.
-    fn is_stream_busy(&self, addr: SocketAddr, run: u64) -> bool {
+    /// Returns whether a packet stream leads to `addr` and has no room for user datagrams. If so, the stream
+    /// remembers that the datagrams for the instance `run` are waiting.
+    fn defer_if_stream_is_busy(&self, addr: SocketAddr, run: u64) -> bool {
         self.node.local.packet_streams.borrow().get(addr).is_some_and(|stream| stream.defers(run))
     }
 
@@ -109,10 +112,10 @@ impl Transport {
         batch: &mut PacketBatch,
     ) {
         PACKET_BUFFER.with_borrow_mut(|packet_buffer| {
-            self.encode_packets(&mut packets, body_buffer, packet_buffer, batch);
+            self.encode_and_queue(&mut packets, body_buffer, packet_buffer, batch);
         });
 
-        // Packets remain only if the socket would block.
+        // Send the last batch, unless packets remain because the socket would already block.
         let is_complete = packets.is_empty() && self.flush_batch(batch);
         if !is_complete {
             let unsent = batch.packets.drain(..).chain(packets);
@@ -122,7 +125,10 @@ impl Transport {
 
     /// Encodes `packets`, and moves them to their node's packet stream or into `batch`. A full batch is written to
     /// the socket. If the socket would block, the remaining packets stay in `packets`.
-    fn encode_packets(
+    ///
+    /// The two buffers are scratch space: `body_buffer` for a packet's messages, and `packet_buffer` for the finished
+    /// packet.
+    fn encode_and_queue(
         &self,
         packets: &mut VecDeque<DatagramPacket>,
         body_buffer: &mut [u8],
@@ -137,7 +143,8 @@ impl Transport {
             let mut packer = Packer::body(body_buffer).speaking(node.core.config.wire);
             let fits = packer.push_direct(&from, packet.to.id.as_ref(), packet.parts.as_bytes());
             if !fits {
-                node.core.counters.count_drops(DropReason::NoRoom, packet.parts.parts());
+                let message_count = packet.parts.parts();
+                node.core.counters.count_drops(DropReason::NoRoom, message_count);
                 continue;
             }
 

@@ -44,6 +44,7 @@ pub(super) async fn dial<'a>(
     node: &'a Rc<TransportNode>,
     stream: &PacketStream,
 ) -> Result<FramedStream<'a>, StreamError> {
+    // The network reports the connection's source address through a callback. The greeting needs that address.
     let (source_sender, mut source_receiver) = oneshot::channel();
     let report_source = Box::new(move |source_addr| {
         let _ = source_sender.send(source_addr);

@@ -131,7 +131,7 @@ struct StreamTask<'a> {
     node: &'a TransportNode,
     stream: Rc<PacketStream>,
     /// Whether the stream has carried a record since the last [`KEEPALIVE`] tick.
-    is_active: Cell<bool>,
+    has_recent_traffic: Cell<bool>,
     /// Number of packets in the batch that is being written.
     packets_being_written: Cell<usize>,
     /// When this node last queued a keepalive.
@@ -145,17 +145,19 @@ impl<'a> StreamTask<'a> {
         Self {
             node,
             stream,
-            is_active: Cell::new(false),
+            has_recent_traffic: Cell::new(false),
             packets_being_written: Cell::new(0),
             sent_keepalive: Cell::new(None),
             received_keepalive: Cell::new(Instant::now()),
         }
     }
 
+    /// Exchanges records on a stream whose handshake has succeeded, and then reports how the stream has ended.
     async fn run(&self, connection: &mut FramedStream<'_>) {
         let node = self.node;
         let Some(remote) = self.stream.remote() else { return };
         self.received_keepalive.set(Instant::now());
+        // Dropping the task decrements these two gauges.
         increment(&node.core.counters.packet_streams);
         if remote.is_proxied {
             increment(&node.core.counters.proxied_streams);
@@ -186,6 +188,7 @@ impl<'a> StreamTask<'a> {
         let node = self.node;
         // The route depends on this stream, so it must be read before the stream is removed.
         let route = node.local.route(self.stream.addr);
+        // A stream that was closed on purpose has already been taken out of use.
         let was_in_use = node.local.packet_streams.borrow_mut().remove(&self.stream);
         let Some(member) = node.core.live_member(&remote.id) else { return };
         if !was_in_use || member.addr != self.stream.addr {
@@ -228,13 +231,14 @@ impl<'a> StreamTask<'a> {
             biased;
             end = &mut reading => {
                 if end == End::Goodbye {
+                    // Answer the peer's goodbye, after the packets that are still queued.
                     self.begin_close();
                     let _ = writing.await;
                 }
                 end
             }
             write_result = &mut writing => match write_result {
-                // The peer's last packets may still be on their way.
+                // This node has sent its goodbye, but the peer's last packets may still be on their way.
                 Ok(()) => timeout(self.node.core.config.tcp_timeout, reading).await.unwrap_or(End::Broken),
                 Err(_) => End::Broken,
             }
@@ -273,11 +277,12 @@ impl<'a> StreamTask<'a> {
                 }
                 Err(_) => return End::Broken,
             }
-            self.is_active.set(true);
+            self.has_recent_traffic.set(true);
         }
     }
 
-    /// Writes the queued records until the goodbye record has been written.
+    /// Writes the queued records until the goodbye record has been written. After each [`KEEPALIVE`] interval, also
+    /// decides whether to keep the stream.
     async fn write_records(&self, mut writer: impl AsyncWrite + Unpin) -> io::Result<()> {
         let mut tick = pin!(sleep(KEEPALIVE));
         let mut idle_intervals = 0;
@@ -288,7 +293,7 @@ impl<'a> StreamTask<'a> {
                 () = self.stream.queued() => {}
                 () = &mut tick => {
                     tick.as_mut().reset(Instant::now() + KEEPALIVE);
-                    let was_active = self.is_active.replace(false);
+                    let was_active = self.has_recent_traffic.replace(false);
                     idle_intervals = if was_active { 0 } else { idle_intervals + 1 };
                     self.keep_or_close(idle_intervals);
                     continue;
@@ -306,7 +311,7 @@ impl<'a> StreamTask<'a> {
             };
             timeout(self.node.core.config.tcp_timeout, write).await??;
             self.packets_being_written.set(0);
-            self.is_active.set(true);
+            self.has_recent_traffic.set(true);
 
             if let Some(waiter) = batch.written {
                 let _ = waiter.send(());
@@ -340,6 +345,7 @@ impl<'a> StreamTask<'a> {
 }
 
 impl Drop for StreamTask<'_> {
+    /// Removes the stream from the table and the metrics, and counts its unsent packets as lost.
     fn drop(&mut self) {
         let node = self.node;
         node.local.packet_streams.borrow_mut().remove(&self.stream);

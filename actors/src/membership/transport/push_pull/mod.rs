@@ -87,6 +87,7 @@ pub(super) async fn run(
     let used_key = other_keys::primary_key(node);
     let result = exchange(node, &mut stream, addr, request, reason).await;
 
+    // Start again if the peer accepts another of this node's keys.
     if matches!(result, Err(StreamError::Refused(Refusal::Key))) {
         let has_switched_key = other_keys::try_other_keys(node, &permit, addr, used_key).await;
         if has_switched_key {
@@ -96,6 +97,7 @@ pub(super) async fn run(
     }
 
     let peer_state = accept_response(node, addr, result)?;
+    // The merge consumes the state, so copy the parts that are needed afterwards.
     let peer_id = sender_id(&peer_state, addr);
     let peer_versions = peer_state.header.versions;
     let peer_advertised_addr = peer_state.sender().ok().flatten().map(|sender| sender.alive.addr);
@@ -111,8 +113,8 @@ pub(super) async fn run(
 
     let merge_result = merge(node, peer_state, addr, reason, start).await?;
     node.core.counters.push_pull.observe(start.elapsed());
-    if is_tentative && let Some((stream, _)) = &mut open_stream {
-        confirm(stream, merge_result.as_ref().err()).await;
+    if is_tentative && let Some((stream, _permit)) = &mut open_stream {
+        confirm_or_refuse(stream, merge_result.as_ref().err()).await;
     }
     if let Err(refusal) = merge_result {
         report_own_refusal(&node.core, &refusal, &peer_id, addr, peer_versions);
@@ -120,6 +122,8 @@ pub(super) async fn run(
     }
     merge_shared_states(node, peer_id.clone(), is_join, shared_states);
 
+    // The push/pull has succeeded, so make the advertised address final. If the route to a seed has suggested no
+    // address, try the route to the address that the seed advertises.
     if is_join && own_route.is_none() {
         route::warn_of_ipv6_seed(&node.joining, addr).await;
         // A seed that was reached over loopback shows by its advertised address which network its peers use.
@@ -150,6 +154,8 @@ fn is_tentative(node: &TransportNode, reason: PushPull) -> bool {
 async fn build_request(node: &TransportNode, reason: PushPull) -> Result<Request, JoinError> {
     let is_join = is_join(reason);
     let is_alone = !node.core.view.borrow().has_met_peers();
+
+    // Choose the member records to send.
     let mut own_state = match reason {
         // The peer already knows all or nearly all members.
         PushPull::FollowUp { .. } | PushPull::Differences => own_record_only(&node.core, is_join),
@@ -162,7 +168,9 @@ async fn build_request(node: &TransportNode, reason: PushPull) -> Result<Request
     };
     own_state.header.tentative = is_tentative(node, reason);
 
+    // Add either a question that limits the peer's response, or the application's states.
     match reason {
+        // This peer accepts a list of the members that this node already knows.
         PushPull::FollowUp { lists: true } => {
             let known_members = push_pull::known(&node.core.view.borrow());
             Ok(State::asking(own_state, Question::Known(known_members), &[]))
@@ -209,6 +217,7 @@ async fn exchange(
     stream.open(StreamKind::PushPull).await?;
     let comparison = match send_and_receive(node, stream, addr, request).await? {
         Ok(comparison) if reason == PushPull::Differences => comparison,
+        // Any other push/pull, and any refusal, ends after one round trip.
         response => return Ok(response),
     };
 
@@ -256,6 +265,7 @@ async fn send_and_receive(
 /// Returns the peer's rejection of a stream on which a write has failed, if it has sent one. A peer that rejects the
 /// first byte may answer and close before the write completes.
 async fn read_rejection(stream: &mut FramedStream<'_>) -> Option<StreamError> {
+    // A rejection arrives as an error, so no content is expected.
     let max_size = 0;
     let failure = stream.read_answer(max_size).await.err()?;
     match failure {
@@ -281,7 +291,8 @@ fn accept_response(
 
     // HashiCorp's memberlist listens before it has its own record. Its state is then empty, or lists only
     // this node from an earlier attempt.
-    let lists_no_other_node = peer_state.header.members as usize <= peer_state.namesakes().len();
+    let records_with_own_name = peer_state.namesakes().len();
+    let lists_no_other_node = peer_state.header.members as usize <= records_with_own_name;
     if lists_no_other_node && node.core.config.wire.answers_while_starting() {
         return Err(JoinError::Unreachable(addr, "the peer is still starting".into()));
     }
@@ -316,7 +327,7 @@ async fn merge(
 }
 
 /// Confirms a tentative join with an empty frame, or sends the reason why this node refuses it.
-async fn confirm(stream: &mut FramedStream<'_>, refusal: Option<&Refusal>) {
+async fn confirm_or_refuse(stream: &mut FramedStream<'_>, refusal: Option<&Refusal>) {
     let frame = match refusal {
         Some(refusal) => State::refuse(refusal.clone()),
         None => Bytes::new(),
@@ -359,7 +370,7 @@ pub(crate) async fn fetch_unknown_dead(
 }
 
 /// Parses the state or the refusal of the peer at `addr`, yielding between batches so that a large state does not
-/// block other tasks.
+/// block other tasks. Also records any former instances of this node that the state lists.
 async fn parse_state(node: &TransportNode, bytes: Bytes, addr: SocketAddr) -> Result<Response, WireError> {
     let local_id = node.core.view.borrow().local().id.clone();
     let mut unchecked = match State::begin_on(node.core.config.wire, bytes, addr)? {

@@ -71,6 +71,7 @@ pub(crate) async fn serve(
         .as_ref()
         .is_some_and(|first| matches!(first.peer_state.question(), Some(Question::Summary(_))));
     if was_summary {
+        // The peer now sends the records that differ. Only that second request is used below.
         drop(request);
         request = answer_request(node, stream, from).await?;
     }
@@ -82,6 +83,7 @@ pub(crate) async fn serve(
     let shared_states = peer_state.user.clone();
     let id = sender_id(&peer_state, from);
 
+    // NodeState has already queued any other state for merging, when it built the reply.
     if peer_state.header.tentative {
         if let Some(refusal) = read_confirmation(stream).await? {
             node.core.counters.count_drop(DropReason::JoinRefused);
@@ -129,13 +131,14 @@ async fn answer_request(
         }
     };
 
-    // This precedes the check for name conflicts, because after a restart the peer lists the previous instance at
-    // the address that this node is about to choose.
+    // Choose the advertised address before NodeState checks for name conflicts. After a restart, the peer lists this
+    // node's previous instance at the address that this node is about to choose.
     let has_same_name = peer_state.header.from.name() == node.core.view.borrow().local().name();
     let own_route =
         if has_same_name { None } else { route::follow_caller(&node.joining, peer_addr, from).await };
 
-    // A differences reply is usually small, so it does not queue behind full states.
+    // Wait for memory before a full state is encoded. A reply that lists only differences is usually small, so it
+    // does not queue behind full states.
     let may_be_full_state = matches!(peer_state.question(), None | Some(Question::Known(_)));
     let mut reservation = None;
     if may_be_full_state {
@@ -200,6 +203,7 @@ async fn send_state<'a>(
         (shared_states, own_state.members.len())
     };
 
+    // A reply that lists only differences has no reservation yet, and needs one if it turns out to be large.
     if reservation.is_none() && len_to_reserve > MAX_UNRESERVED_REPLY {
         reservation = Some(try_reserve_memory(node, len_to_reserve)?);
     }
