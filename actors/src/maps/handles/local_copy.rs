@@ -1,7 +1,8 @@
 //! Low-level access to this node's copy of a map, for the session store and the admin routes.
 //!
 //! A *holder* is another node that has the map open. An *evicting* map drops old entries when it is full, and
-//! prefers to drop *unprotected* entries rather than *protected* entries.
+//! prefers to drop *unprotected* entries rather than *protected* entries. A *cutoff* is the write time before which a
+//! copy has dropped entries, by expiry or by eviction. A *tombstone* is a write that removes its key.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -167,9 +168,12 @@ impl LocalCopy {
     /// Returns whether another holder of an evicting map may have entries that this copy lacks. With
     /// `protected_only`, unprotected entries are disregarded.
     pub fn may_lack_entries(&self, protected_only: bool) -> bool {
+        // This copy was filled from a copy that had evicted entries, and has not yet fetched from all other holders.
         if self.replica.has_unread_holder.load(Relaxed) {
             return true;
         }
+
+        // Otherwise, only a holder with a larger budget can have kept what this copy has evicted.
         if !self.replica.has_larger_holder.load(Relaxed) {
             return false;
         }
@@ -195,6 +199,7 @@ fn encode_change<K: Shareable, V: Shareable>(
     key: &K,
     value: Option<&V>,
 ) -> Result<(Vec<u8>, Option<Vec<u8>>), ShareError> {
+    // The schema of the types is not available here, so every key and value gets the check for recursive types.
     let may_be_recursive = true;
     let key = encode_readable(key, may_be_recursive)?;
     let value = match value {

@@ -47,6 +47,7 @@ impl Absences {
 
     /// Records which holders are in sync at `now`. `log_end` is the end of this node's write log.
     pub(super) fn update(&mut self, holders: &Holders, view: &View, log_end: u64, now: u64, retention: u64) {
+        // Every holder counts as absent unless the next step finds it present.
         for contact in self.contacts.values_mut() {
             contact.is_absent = true;
         }
@@ -61,6 +62,7 @@ impl Absences {
 
     fn record_present_holders(&mut self, holders: &Holders, log_end: u64, now: u64) {
         for (id, holder) in holders.reachable() {
+            // A holder is not required while its copy is unsynced.
             let is_healthy = !holder.is_suspect && holder.failure.is_none() && holder.is_required();
             if !is_healthy {
                 continue;
@@ -69,12 +71,13 @@ impl Absences {
             // Broadcasts are not confirmed, so they are assumed to arrive.
             let gets_broadcasts = holder.is_legacy || holders.are_many();
             let has_all_writes = holder.confirmed >= log_end || gets_broadcasts;
-            // A write may follow within the same microsecond.
+
+            // The last sync excludes the current microsecond, in which another write may follow.
             let in_sync = Contact { last_sync: now.saturating_sub(1), is_absent: false, is_dead: false };
             let has_room = self.contacts.len() < MAX_TRACKED;
             match self.contacts.get_mut(id.name()) {
                 Some(contact) if has_all_writes => *contact = in_sync,
-                // An absence ends only when the holder has caught up.
+                // The holder is behind. It counts as absent if it lacks writes that are no longer being sent to it.
                 Some(contact) => contact.is_absent = holder.has_gap(),
                 None if has_room => {
                     self.contacts.insert(id.shared_name().clone(), in_sync);

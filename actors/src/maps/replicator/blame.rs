@@ -1,5 +1,5 @@
 //! Decides which side is at fault when a synced copy of a map refuses the writes of another synced copy. The nodes
-//! that have a copy are called *holders*.
+//! that have a copy are called *holders*. A copy is *synced* once it has fetched all entries from the other holders.
 //!
 //! The copy that is at fault becomes unsynced, so that flushes no longer fail because of it. A refusal alone
 //! proves nothing, because the writer may be the one with the wrong clock or the unusual budget. The synced
@@ -87,10 +87,12 @@ impl Replication {
         }
 
         let old_fill = self.fill.replace(Fill::Incomplete);
-        if old_fill != Fill::Complete {
+        let was_synced = old_fill == Fill::Complete;
+        if !was_synced {
             return;
         }
         self.replica.set_sync_state(SyncState::Unsynced);
+        // Only a new search for holders can make the copy synced again.
         self.search.borrow_mut().job.reset_backoff();
 
         let name = &*self.replica.name;
@@ -109,7 +111,9 @@ impl Replication {
             Ordering::Less => false,
             // The side that has changed is more likely to be wrong.
             Ordering::Equal => match dispute {
-                Dispute::Clock(skew) => skew.is_from_local_step.unwrap_or(votes.is_opponent_older),
+                Dispute::Clock(ClockSkew { is_from_local_step: Some(was_clock_set), .. }) => was_clock_set,
+                // This node's clock has never agreed with a peer, so it is unknown whether the clock was set.
+                Dispute::Clock(_) => votes.is_opponent_older,
                 Dispute::Budget | Dispute::MessageSize => votes.is_opponent_older,
             },
         }

@@ -41,6 +41,7 @@ const MAP_CHANGES_OVERHEAD: usize = 12;
 pub(super) struct Broadcasts {
     /// The maps that have writes to broadcast, keyed by `Replica::map_id`.
     queued_maps: SortedMap<u64, Weak<Replication>>,
+    /// The broadcasts of the last round, whose outcomes are checked before the next round.
     last_round: Vec<SentBroadcast>,
     next_round: Option<Instant>,
 }
@@ -52,13 +53,15 @@ struct SentBroadcast {
 }
 
 impl Broadcasts {
-    /// Adds `map` to the next broadcast round if it has new writes that must be broadcast.
+    /// Adds `map` to the next broadcast round if it has new writes that must be broadcast. If the map needs no
+    /// broadcasts, marks its writes as done.
     pub(super) fn enqueue_if_needed(&mut self, map: &Rc<Replication>) {
         let log_end = map.log_end();
         if map.broadcast_position.get() == log_end {
             return;
         }
 
+        // A member without wire version 4 runs version 0.1.2.
         let needs_broadcasts = map.holders.borrow().are_many() || !map.node.shared.all_have_version_4();
         if needs_broadcasts {
             self.queued_maps.insert(map.replica.map_id, Rc::downgrade(map));
@@ -146,7 +149,9 @@ impl Broadcasts {
                 self.queued_maps.pop_first();
                 continue;
             };
-            let Some(free_bytes) = map.max_page_size(usize::MAX).checked_sub(used_bytes) else { break };
+            // A broadcast has no single receiver, so only this node's limit on the message size applies.
+            let max_bytes = map.max_page_size(usize::MAX);
+            let Some(free_bytes) = max_bytes.checked_sub(used_bytes) else { break };
 
             let (writes, is_map_done) = take_writes(&map, free_bytes);
             if !writes.is_empty() {
@@ -169,14 +174,17 @@ impl Broadcasts {
 fn take_writes(map: &Replication, max_bytes: usize) -> (Vec<Write>, bool) {
     let contents = map.replica.contents();
     let start = map.broadcast_position.get();
-    // Writes that have left the log can no longer be broadcast.
+    // Writes that have left the log can no longer be broadcast, so each holder must be contacted directly.
     if start < contents.log.start() {
         map.send_directly_before.set(contents.log.start());
     }
 
     let (writes, end) = contents.batch(start, max_bytes);
-    let is_done = end >= contents.log.end() || end == start;
+    let is_batch_empty = end == start;
+    let is_done = is_batch_empty || end >= contents.log.end();
     map.broadcast_position.set(if is_done { contents.log.end() } else { end });
+
+    // The next turn trims the broadcast writes from the log.
     map.replica.schedule();
     (writes, is_done)
 }

@@ -1,5 +1,8 @@
 //! The memory budget of this node's copy of a shared map. A map either has its own budget or shares
 //! `max_shared_state` with other maps, in which case the budget is called *pooled*.
+//!
+//! An own budget limits the map's *memory*, which includes its indexes. A pooled budget limits the *size* of the keys
+//! and values.
 
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -10,6 +13,7 @@ use super::contents::Contents;
 use super::options::Budget;
 use super::replica::Replica;
 
+/// The origin of a write, which determines its [limit](Replica::limit).
 #[derive(Clone, Copy)]
 pub(super) enum Writer {
     ThisNode,
@@ -66,6 +70,7 @@ impl Replica {
 
     /// Returns the bytes of the budget that are in use and that the map cannot free without a loss.
     pub(super) fn budget_needed(&self, contents: &Contents) -> usize {
+        // Only an evicting map has protected memory. Any other map needs all of its entries.
         contents.map.protected_memory().unwrap_or_else(|| self.budget_used(contents))
     }
 

@@ -71,8 +71,11 @@ impl ClockSkew {
 }
 
 impl Replication {
-    /// Compares the peer's clock with this node's clock, and logs a difference. `sent_at` is the local time at
-    /// which this node sent its request to the peer.
+    /// Compares the peer's clock with this node's clock. Returns and logs a difference that exceeds the tolerance.
+    /// `sent_at` is the local time at which this node sent its request to the peer.
+    ///
+    /// If the clocks agree closely, stores the local reading. That reading later shows whether this node's clock was
+    /// set, which is called a *step*.
     pub(super) fn compare_clocks(&self, from: &NodeId, peer: &Profile, sent_at: u64) -> Option<ClockSkew> {
         let local = ClockReading::of(&self.replica);
         // The peer read its clock between the request and the response, so any time in that range is no offset.

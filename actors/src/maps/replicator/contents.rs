@@ -1,5 +1,9 @@
 //! The mutable state of one copy of a shared map: its entries, and the records of their changes that replication,
 //! saving and subscribers need. Times are microseconds since 1970.
+//!
+//! A *tombstone* is a write that removes its key. Two copies compare only the writes that both keep: those from the
+//! expiry time `since` onwards, and from the eviction `cutoffs` onwards. Leaving out many older writes would take too
+//! long, so each comparison has a fallback for that case.
 
 use std::mem::take;
 
@@ -76,6 +80,7 @@ impl Contents {
         self.events.get_or_insert_with(|| broadcast::Sender::new(MAX_EVENTS)).subscribe()
     }
 
+    /// Stores a write from a peer or a file. Unlike [`set`](Self::set), this does not add it to the write log.
     pub(super) fn apply(&mut self, write: Write, room: Room) -> Result<Applied, NoRoom> {
         let key = self.needs_keys().then(|| write.shared_key());
         let applied = self.map.apply(write, room)?;
@@ -111,6 +116,7 @@ impl Contents {
     fn record(&mut self, applied: Applied, key: Option<Key>) {
         match applied {
             Applied::Outdated | Applied::Expired => return,
+            // Readers see no change, but the newer timestamp must be saved.
             Applied::Unchanged => {}
             Applied::Written => self.publish(key.clone().map(MapEvent::Written)),
             Applied::Removed => self.publish(key.clone().map(MapEvent::Removed)),
@@ -123,7 +129,7 @@ impl Contents {
             unsaved_keys.push(key);
         }
 
-        // The list must not grow without limit while the disk hangs.
+        // The list must not grow without limit while the disk hangs. Without it, the next save writes all entries.
         let max_keys = EXTRA_UNSAVED_KEYS + self.map.len() + self.map.tombstones();
         if let Some(keys) = self.unsaved_keys.take_if(|keys| keys.len() > max_keys) {
             drop_in_background(keys, max_keys);
@@ -231,6 +237,7 @@ impl Contents {
             end = *position_after;
         }
 
+        // The log may list a key several times, and each lookup has returned the same write.
         writes.sort_unstable_by(|left, right| left.key().cmp(right.key()));
         writes.dedup_by(|left, right| left.key() == right.key());
         (writes, end)

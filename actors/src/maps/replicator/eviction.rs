@@ -90,6 +90,8 @@ impl Replication {
 
     /// Fails if this copy is not synced yet, and is too small for the protected entries of a synced peer. A
     /// rollout with such a budget then stops, instead of losing the entries when the last old replica leaves.
+    ///
+    /// `peer` is `None` if the peer has not reported its capacity.
     pub(super) fn check_capacity(&self, peer: Option<Capacity>) -> Result<(), PullError> {
         let local = self.capacity();
         let (evicted, kept) = self.replica.peek(|map| (map.evicted().protected, map.len() as u64));
@@ -98,7 +100,8 @@ impl Replication {
                 let keeps_less = local.cutoffs.protected > peer.cutoffs.protected;
                 local.budget < peer.budget && keeps_less && evicted > 0
             }
-            // Version 0.1.3 does not report its budget, and its entries need a little less memory.
+            // Version 0.1.3 does not report its budget. Its entries need a little less memory, so some evictions are
+            // expected even with the same budget.
             None => evicted > kept / 2,
         };
 
@@ -123,6 +126,8 @@ impl Replication {
         let holders = self.holders.borrow();
         let has_larger_holder = holders.reachable().any(|(_, holder)| self.has_larger_copy(holder));
         self.replica.has_larger_holder.store(has_larger_holder, Relaxed);
+
+        // If this copy was filled from a copy that had evicted entries, other holders may still have those entries.
         let has_unread_holder = self.has_evicting_source.get()
             && holders.reachable().any(|(_, holder)| holder.is_unread_source());
         self.replica.has_unread_holder.store(has_unread_holder, Relaxed);
@@ -130,6 +135,7 @@ impl Replication {
         self.log_new_evictions();
     }
 
+    /// Logs the protected entries that were evicted since the last call.
     fn log_new_evictions(&self) {
         let total = self.replica.contents().map.evicted().protected;
         let old_total = std::mem::replace(&mut lock(&self.replica.health).evictions_in_use, total);

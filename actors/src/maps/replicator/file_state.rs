@@ -47,7 +47,7 @@ pub(super) struct Files {
     pub(super) base: Base,
     /// The length of the journal in bytes, or zero if there is no journal.
     pub(super) journal_len: usize,
-    /// Whether the last change has succeeded. Otherwise the next save rewrites the base.
+    /// Whether the last change of the files has succeeded. Otherwise the next save rewrites the base.
     pub(super) is_intact: bool,
     /// The encoded records that were appended since the running compaction began, or `None` if none is running.
     pub(super) records_during_compaction: Option<Vec<u8>>,
@@ -82,6 +82,7 @@ impl FileState {
     /// after `last_sync`.
     pub(super) fn new(store: MapStore, last_sync: u64, has_later_writes: bool, has_journal: bool) -> Self {
         let journal_len = if has_journal { UNKNOWN_JOURNAL_LEN } else { 0 };
+        // Peers may have missed the later writes, so they count as absent since the last sync.
         let absences = Absences::after_restart(has_later_writes.then_some(last_sync));
 
         Self {
@@ -106,8 +107,8 @@ impl FileState {
         }
     }
 
-    /// Returns true if the given revision of the map has been saved to its file. Also returns true if the
-    /// last save failed and no retry is running.
+    /// Returns whether a flush can stop waiting for the file: either the given revision of the map has been saved, or
+    /// the last save failed and no retry is running.
     pub(super) fn is_settled(&self, revision: u64) -> bool {
         if self.is_saved(revision) {
             return true;

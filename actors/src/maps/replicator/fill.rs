@@ -38,7 +38,8 @@ pub(super) enum Fill {
     Incomplete,
     /// The copy has a synced holder's writes from this time onwards. The time is an expiry cutoff.
     Since(u64),
-    /// Peers may rely on the copy. The application may do so once the peers know that.
+    /// The copy has all entries, and describes itself to peers as synced. The application sees it as synced only
+    /// once the peers have been notified.
     Complete,
 }
 
@@ -67,14 +68,15 @@ impl Replication {
         let holders = self.holders.borrow();
         let may_have_older_writes = |holder: &Holder| match holder.expired_before {
             Some(holder_cutoff) => holder_cutoff < cutoff,
-            // Only a sample of many holders is asked.
+            // Only a sample of many holders is asked, so most of them never report a cutoff.
             None if holders.are_many() => false,
             None => may_still_report_cutoff(holder),
         };
         !holders.reachable().any(|(_, holder)| may_have_older_writes(holder))
     }
 
-    /// Records and returns the expiry cutoff of a synced peer whose clock agrees with this node's clock.
+    /// Records and returns the expiry cutoff of a synced peer whose clock agrees with this node's clock. An unfilled
+    /// copy also lowers its own cutoff, so that it accepts all of that peer's writes.
     pub(super) fn record_peer_cutoff(&self, from: &NodeId, peer: &Profile) -> u64 {
         let cutoff = self.replica.update(|contents, now| {
             // The peer's clock may be slightly ahead, which must not shorten the life of entries here.
@@ -107,6 +109,7 @@ impl Replication {
                 }
                 self.replica.set_sync_state(SyncState::Synced);
             }
+            // `become_synced` is still notifying the peers, and sets the sync state afterwards.
             Fill::Complete => {}
         }
 
@@ -117,9 +120,11 @@ impl Replication {
         }
     }
 
-    /// Keeps entries that have expired on all other holders from coming back after the TTL was raised.
+    /// Raises this copy's expiry cutoff to `cutoff`. This keeps entries that have expired on all other holders from
+    /// coming back after the TTL was raised.
     fn inherit_cutoff(&self, cutoff: u64) {
         self.replica.update(|contents, _| {
+            // A new revision makes the map's file store the higher cutoff.
             if cutoff > contents.map.expired_before() {
                 contents.revision += 1;
             }
@@ -156,6 +161,7 @@ impl Replication {
             }
         }
 
+        // The copy may have lost its sync during the wait, by refusing a holder's writes.
         if self.is_filled() {
             self.replica.set_sync_state(state);
         }

@@ -105,6 +105,7 @@ impl Replication {
     /// Waits until every reachable, synced replica has acknowledged this node's earlier writes. If the map has a
     /// file, also waits until those writes are saved. Stops waiting at `deadline`.
     pub(super) async fn flush(&self, deadline: Instant) -> FlushReport {
+        // While this clone exists, pushes and saves are not delayed for batching.
         let _flushing = self.flushes.clone();
         let start = now();
         let target = self.current_flush_target();
@@ -118,6 +119,7 @@ impl Replication {
             self.flush_began.notify_waiters();
             loop {
                 let has_timed_out = timeout_at(deadline.into(), self.until_settled(target)).await.is_err();
+                // Check again, because the holders may have changed between the wake-up and this poll.
                 if has_timed_out || self.is_settled(target) {
                     break;
                 }
@@ -132,10 +134,12 @@ impl Replication {
         FlushTarget { position: contents.log.end(), revision: contents.revision }
     }
 
-    /// Classifies each holder at the end of a flush that began at `start`.
+    /// Classifies each holder at the end of a flush that began at `start`, and records which holders have kept the
+    /// flush waiting. A holder is *stalled* once it has left writes unconfirmed for [`STALL_TIMEOUT`].
     fn build_flush_report(&self, target: FlushTarget, start: Instant) -> FlushReport {
         let mut report = FlushReport::empty(self.replica.sync_state());
         for (id, holder) in self.holders.borrow_mut().all.iter_mut() {
+            // A holder can confirm a position even though it has discarded some of the writes as expired.
             let has_dropped_writes = holder.dropped_expired_at.is_some_and(|time| time >= start);
             if holder.confirmed >= target.position && !has_dropped_writes {
                 report.confirmed.push(id.clone());
@@ -180,7 +184,7 @@ impl Replication {
 
     /// Records that a holder has kept a flush waiting since `start`.
     fn record_delay(&self, id: &NodeId, holder: &mut Holder, start: Instant) {
-        // No request has failed if the holder is still fetching a large part of the map.
+        // A holder that is still fetching a large part of the map has no failed request, but counts as stalled too.
         if start + STALL_TIMEOUT <= now() {
             holder.unanswered_since.get_or_insert(start);
         }
@@ -208,6 +212,7 @@ impl Replication {
         let _wait = self.node.core.waits.begin(description);
         self.retry_now();
 
+        // Tombstones count as writes, and are handed off too. Only entries count as lost below.
         let has_writes = self.replica.peek(|map| map.size() > 0);
         let mut has_successor = false;
         if has_writes {
@@ -233,6 +238,7 @@ impl Replication {
         Handoff { report, is_lost }
     }
 
+    /// Ends the backoffs of all pushes, confirmations and saves.
     fn retry_now(&self) {
         for holder in self.holders.borrow_mut().all.values_mut() {
             holder.push_job.reset_backoff();
@@ -278,8 +284,10 @@ impl Replication {
     async fn find_successor(&self, reason: HandoffReason) -> bool {
         let mut requests = FuturesUnordered::new();
         let mut asked = AskedHolders::new();
+        // When to ask all members whether they have opened the map, or `None` if they need not be asked.
         let mut next_search = if reason == HandoffReason::Leave { Some(now()) } else { None };
         loop {
+            // Ask further holders. A holder whose backoff has ended becomes a candidate again.
             asked.retry_at.retain(|_, time| *time > now());
             while asked.awaiting_response.len() < MAX_HANDOFF_CANDIDATES {
                 let Some(id) = self.pick_candidate(&asked) else { break };
@@ -301,6 +309,7 @@ impl Replication {
                 }
             }
 
+            // Wait for a response, for a turn that may have found a new holder, or for the next retry or search.
             let future_search = next_search.filter(|time| *time > now());
             let next_timer = asked.retry_at.values().copied().chain(future_search).min();
             let wake_at = next_timer.unwrap_or_else(|| after(Duration::MAX));

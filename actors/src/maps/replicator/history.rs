@@ -47,7 +47,8 @@ impl Gap {
 }
 
 impl History {
-    /// Returns the history of a copy restored from a file that was last synced at `last_sync`.
+    /// Returns the history of a copy restored from a file that was last synced at `last_sync`. If that was longer ago
+    /// than the tombstone `retention`, the history gets a gap.
     pub(super) fn restored(self, last_sync: u64, now: u64, retention: u64) -> Self {
         let provisional_before = now.saturating_sub(retention);
         if last_sync < provisional_before {
@@ -66,6 +67,7 @@ impl History {
         let gap = self.gap?;
         // A copy that started empty during the gap never had the entries, so their absence proves nothing.
         let has_seen_entries = other.origin <= gap.last_sync;
+        // The other copy is more recent if it was never offline, or was still in sync one retention period later.
         let retention_end = gap.last_sync.saturating_add(retention);
         let has_seen_removals = other.gap.is_none_or(|other_gap| other_gap.last_sync > retention_end);
         if has_seen_entries && has_seen_removals { Some(gap.replicated_before()) } else { None }

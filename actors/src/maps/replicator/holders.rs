@@ -1,5 +1,9 @@
 //! Tracks the *holders* of a map, which are the other members that have the map open. For each holder, this
 //! module records which of this node's writes the holder has received.
+//!
+//! This node *pushes* its writes to each holder, in the order of its write log. If a holder misses some of them, it has
+//! a *gap*, which it can close only by *pulling* from this node. A *flush* waits until the holders have confirmed the
+//! writes. It skips a holder whose copy is not synced yet, so such a holder sends a *sync notice* when that changes.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -74,6 +78,7 @@ pub(super) struct Holder {
     /// The time before which all writes in the peer's copy have expired, or `None` until the peer has responded to
     /// a greeting. It is `u64::MAX` if that copy is unsynced or the clocks disagree.
     pub(super) expired_before: Option<u64>,
+    /// Whether the peer's key or value types are incompatible with this node's types.
     pub(super) has_other_types: bool,
     /// Whether the peer's copy of the map has a TTL, or `None` if the peer has not yet described its copy in
     /// a `Profile`.
@@ -114,6 +119,7 @@ pub(super) struct Holder {
 }
 
 impl Holder {
+    /// Creates the state of a new holder. Its gap covers all earlier writes, because only later writes are pushed.
     fn new(log_end: u64) -> Self {
         Self {
             presence: Presence::Expected(now() + MEMBERSHIP_TIMEOUT),
@@ -222,6 +228,7 @@ impl Holder {
         self.confirmed = self.confirmed.max(position);
         self.pushed = self.pushed.max(position);
         if !self.has_gap() {
+            // The peer has already merged the batches after the gap, which could not count as confirmed until now.
             self.confirmed = self.pushed;
             self.lacks_writes_since = None;
             self.unanswered_since = None;
@@ -244,7 +251,7 @@ impl Holder {
         }
     }
 
-    /// Records that a request has failed.
+    /// Records that a request has failed. A timeout counts towards a stall, whereas a refusal is an answer.
     pub(super) fn record_failure(&mut self, reason: MissingReason, sent_at: Instant) {
         if reason == MissingReason::Timeout {
             self.unanswered_since.get_or_insert(sent_at);
@@ -308,7 +315,7 @@ impl Holders {
     }
 
     /// Updates the reachability of each tracked peer from the membership view, and removes peers that have
-    /// left or are dead.
+    /// left or are dead. Also removes the peers that have not become members in time.
     pub(super) fn follow_view(&mut self, shared: &NodeShared, turn: &mut Turn) {
         let current_revision = shared.core.view.borrow().rev();
         if self.view_revision != Some(current_revision) {

@@ -45,7 +45,8 @@ impl Replication {
         writes
     }
 
-    /// Moves the journal's changes into the base, where a release without journals finds them too.
+    /// Starts a compaction, and waits for it until `deadline`. This moves the journal's changes into the base, where a
+    /// release without journals finds them too.
     pub(super) async fn wait_until_compacted(&self, deadline: Instant) {
         let Some(file) = self.file.get().filter(|file| file.may_have_journal()) else { return };
         file.is_compaction_due.set(true);
@@ -62,6 +63,7 @@ impl Replication {
     pub(super) async fn compact_and_report(&self) {
         let Some(file) = self.file.get() else { return };
         let result = self.compact(file).await;
+        // Stop collecting records even if the compaction has failed.
         file.files.lock().await.records_during_compaction = None;
         match result {
             Ok(()) => file.compaction_job.borrow_mut().reset_backoff(),
@@ -74,8 +76,8 @@ impl Replication {
         if files.journal_len == 0 {
             return Ok(());
         }
+        // Saves continue while the new base is written. Their records are collected, and become the new journal.
         files.records_during_compaction = Some(Vec::new());
-        // Saves continue while the new base is written.
         drop(files);
 
         let (_, mut map_file) = self.describe(file);
@@ -99,6 +101,7 @@ async fn switch_base(
     new_base: Base,
     new_records: Vec<u8>,
 ) -> Result<(), ThreadError> {
+    // The flag stays off if any step fails, so that the next save rewrites the base.
     files.is_intact = false;
     // This record makes the journal valid for both bases, until the journal is replaced.
     append(file, files, journal::base_record(new_base.checksum)).await?;

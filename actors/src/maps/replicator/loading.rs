@@ -48,6 +48,7 @@ impl Replication {
             .map_err(|error| file_error(&store, format!("cannot read it: {error}")))?;
         let Loaded { file, replay } = decoded.map_err(|error| unusable_file(&store, &error.to_string()))?;
 
+        // Without a file, the copy has no writes that peers could have missed.
         let mut last_sync = self.replica.created;
         let mut has_later_writes = false;
         if let Some(file) = file {
@@ -66,6 +67,7 @@ impl Replication {
         Ok(())
     }
 
+    /// Saves the map, so that opening it fails if its file cannot be written.
     async fn save_first_time(&self, file: &FileState) -> Result<(), ShareError> {
         match with_disk_timeout(self.save(file)).await {
             Ok(()) => Ok(()),
@@ -144,9 +146,11 @@ impl Replication {
             let saved_cutoff = file.expired_before.min(now);
             contents.expire(cutoff_of_old_ttl.max(saved_cutoff));
 
+            // If the file is older than the retention of tombstones, its history gets a gap. Its entries are then
+            // provisional, because peers may have removed them without a trace.
             let gap = file.gap.map(|(last_sync, provisional_before)| Gap { last_sync, provisional_before });
             let saved_history = History { origin: file.origin, gap };
-            // With a TTL, no entry outlives the tombstone that removes it.
+            // With a TTL, no entry outlives the tombstone that removes it, so the file is never too old.
             let retention = if file.ttl.is_some() { u64::MAX } else { self.replica.retention() };
             contents.set_history(saved_history.restored(file.last_sync, now, retention));
 
@@ -179,7 +183,8 @@ impl Replication {
         let replica = &self.replica;
         let is_too_large = replica.update(|contents, _| {
             let exceeds_limit = replica.budget_used(contents) > replica.limit(Writer::Peer);
-            // The files of a full evicting map also have some entries that were evicted before.
+            // An evicting map never exceeds its limit. Some evictions are normal, because the files of a full map
+            // also have entries that were evicted before.
             let has_evicted_most = contents.map.evicted().protected > contents.map.len() as u64;
             exceeds_limit || has_evicted_most
         });
@@ -195,6 +200,7 @@ impl Replication {
 /// Decodes the base, and replays the journal on it. An argument is `None` if that file does not exist.
 fn decode(base: Option<Vec<u8>>, journal_bytes: Option<Vec<u8>>) -> Result<Loaded, MapFileError> {
     let Some(base) = base else {
+        // A journal without a base is as useless as the journal of another base.
         return Ok(Loaded { file: None, replay: journal_bytes.map(|_| Replay::OtherBase) });
     };
 

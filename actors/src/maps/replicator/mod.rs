@@ -151,6 +151,7 @@ impl Replicator {
 
     /// Starts the work that is due for a map, or forgets the map if it has been closed.
     fn run_turn(&self, map_id: u64) {
+        // A newly opened map makes itself known by requesting its first turn.
         if self.get(map_id).is_none() {
             self.add_new_maps();
         }
@@ -205,6 +206,7 @@ impl Replicator {
         });
     }
 
+    /// Rejects further writes to a map, hands the map off to another member, and then frees it.
     fn close(&self, map_id: u64, within: Duration, reply: Reply<FlushReport>) {
         let Some(map) = self.get(map_id) else { return };
         if map.replica.is_closed() {
@@ -274,6 +276,7 @@ async fn send_last_broadcasts(state: &RefCell<ReplicatorState>, maps: &[Rc<Repli
         state.borrow_mut().broadcasts.enqueue_if_needed(map);
     }
 
+    // A round has a limited size, so a map may need several rounds. Other tasks run between them.
     for map in maps {
         while state.borrow().broadcasts.is_queued(map) {
             state.borrow_mut().broadcasts.send_round(&map.node.messaging);
@@ -292,7 +295,8 @@ impl actix::Supervised for Replicator {}
 
 impl Child for Replicator {
     fn boot(&mut self, ctx: &mut Context<Self>) {
-        // Before a restart, the actor may have missed a turn or a member event.
+        // Before a restart, the actor may have missed a turn or a member event. `begin_turn` forgets a request for a
+        // turn that may have been lost, so that `schedule` sends a new one.
         for replica in self.node.replicas.all() {
             replica.begin_turn();
             replica.schedule();

@@ -128,14 +128,16 @@ impl Replication {
         }
     }
 
-    /// Fetches from member `from` every write that this node's copy lacks, and merges those writes.
+    /// Fetches from member `from` every write that this node's copy lacks, and merges those writes. Then records the
+    /// result for that holder, or forgets the member if it does not have the map open.
     pub(super) async fn pull(&self, from: &NodeId) -> Result<(), PullError> {
         let is_legacy = self
             .node
             .core
             .live_member(from)
             .is_some_and(|member| !self.node.shared.both_have_version_4(&member));
-        // The result changes when the peer becomes a known holder, and when it reports a new copy.
+        // This is `None` for an unknown holder, and `Some(None)` until the holder has identified its copy. It changes
+        // when the peer becomes a known holder, and when it reports a new copy.
         let known_copy = || self.holder(from).map(|holder| holder.copy_id());
         let known_copy_before = known_copy();
 
@@ -159,6 +161,8 @@ impl Replication {
         result
     }
 
+    /// Exchanges descriptions of the two copies with a peer, and fetches the differences. The description that this
+    /// node sends also serves as the *sync notice*, from which on the peer's flushes wait for this copy.
     async fn greet_and_fetch(&self, from: &NodeId) -> Result<(), PullError> {
         let (local_profile, greeting) = self.exchange_greetings(from).await?;
         let skew = self.compare_clocks(from, &greeting.profile, local_profile.clock);
@@ -172,6 +176,8 @@ impl Replication {
         if !was_described_as_synced {
             return result;
         }
+
+        // The peer now regards this copy as synced, which may be wrong if the copy has refused the peer's writes.
         if let Err(PullError::Refused(reason)) = result {
             if greeting.profile.is_synced {
                 self.lose_sync_if_at_fault(from, skew, reason).await;
@@ -182,6 +188,8 @@ impl Replication {
                 self.exchange_greetings(from).await?;
             }
         }
+
+        // If this copy is still synced, the peer has received its notice.
         if self.is_filled()
             && let Some(mut holder) = self.holder(from)
         {
@@ -195,7 +203,7 @@ impl Replication {
         let profile = self.profile();
         let wants_holders = !self.holders.borrow().are_many();
         let request = Greet { name: self.name(), from: self.local_instance(), profile, wants_holders };
-        // The request may arrive even if its response does not.
+        // Record now that the peer sees this copy as unsynced, because the request may arrive without a response.
         if let Some(mut holder) = self.holder(from) {
             holder.needs_sync_notice |= !request.profile.is_synced;
         }
@@ -220,9 +228,11 @@ impl Replication {
         }
 
         if let Some(mut holder) = self.holder(from) {
+            // The holder may have been unknown when the request was sent, so this is recorded again.
             holder.needs_sync_notice |= !local_profile.is_synced;
             holder.was_synced_first = peer.is_synced && (holder.was_synced_first || !self.is_filled());
-            // `record_peer_cutoff` replaces this value if the peer is synced and the clocks agree.
+            // Assume that the peer keeps no writes that this copy must wait for. `record_peer_cutoff` replaces this
+            // value if the peer is synced and the clocks agree.
             holder.expired_before = Some(u64::MAX);
             // The peer's own greetings may have overtaken this response, so the response never marks a synced
             // holder as unsynced. At worst, a flush then waits for the holder in vain.
@@ -238,7 +248,7 @@ impl Replication {
     }
 
     /// Fetches the writes in which the copies differ. `local_profile` describes this copy, as it was sent to the
-    /// peer.
+    /// peer. If the peer is synced, also records the progress of this copy's fill.
     async fn fetch_differences(
         &self,
         from: &NodeId,
@@ -248,11 +258,13 @@ impl Replication {
     ) -> Result<(), PullError> {
         let peer = &greeting.profile;
         let has_ttl = local_profile.ttl.is_some() || peer.ttl.is_some();
-        // One side would regard all entries of the other side as expired, so the copies would appear equal.
+        // With different clocks, one side would regard all entries of the other side as expired, so the copies would
+        // appear equal.
         if skew.is_some() && has_ttl {
             return Err(PullError::Refused(MissingReason::Expired));
         }
 
+        // A copy has dropped all writes before its expiry cutoff. The cutoff of an untrusted peer is disregarded.
         let is_peer_trusted = peer.is_synced && skew.is_none();
         let peer_cutoff = if is_peer_trusted { self.record_peer_cutoff(from, peer) } else { 0 };
         let common = self.determine_common_writes(from, local_profile, greeting).await?;
@@ -265,6 +277,7 @@ impl Replication {
         let trusts_timestamps = is_filling && is_peer_trusted;
         let was_outdated = self.reconcile(from, peer, history, &common, trusts_timestamps).await?;
 
+        // An evicting copy makes room by itself, so only its evictions show whether the peer's entries have fitted.
         if peer.is_synced && self.replica.options.eviction.is_some() {
             if let Some(capacity) = common.peer_capacity {
                 self.record_finished_pull(from, capacity.cutoffs);
@@ -278,7 +291,8 @@ impl Replication {
         Ok(())
     }
 
-    /// Determines which writes both copies keep. This takes another request if this copy evicts.
+    /// Determines which writes both copies keep, and records the highest expiry cutoff seen so far. This takes another
+    /// request if this copy evicts.
     async fn determine_common_writes(
         &self,
         from: &NodeId,
@@ -314,14 +328,15 @@ impl Replication {
         common: &CommonWrites,
         trusts_timestamps: bool,
     ) -> Result<bool, PullError> {
+        // Either copy may be outdated compared with the other. Its writes before the returned time are provisional.
         let retention = self.replica.retention();
         let outdated_before = history.outdated_before(&peer.history, retention);
         let peer_outdated_before = peer.history.outdated_before(&history, retention);
         let is_outdated = outdated_before.is_some();
 
         let checksum = self.replica.update(|contents, _| {
-            // Update the history before merging entries, so that a copy with provisional entries never
-            // appears fresh.
+            // If neither copy is outdated, this copy is about to receive any provisional entries of the peer. It adopts
+            // the later of the two offline periods first, so that it never appears fresh while it has such entries.
             if !is_outdated && peer_outdated_before.is_none() {
                 let gap = history.gap.max(peer.history.gap);
                 contents.set_history(History { gap, ..history });
@@ -333,6 +348,7 @@ impl Replication {
         }
 
         let transfer = Transfer {
+            // Leave out the provisional entries of an outdated peer.
             since: common.since.max(peer_outdated_before.unwrap_or(0)),
             cutoffs: common.cutoffs,
             trusts_timestamps,
@@ -399,7 +415,8 @@ impl Replication {
         let fetch_page = async |digest, after| self.fetch_legacy_page(from, digest, after).await;
         let peer_keys = self.transfer(from, &transfer, fetch_page).await?;
 
-        // The peer has no history. Only an old write proves that its copy did not start empty during the gap.
+        // The peer has no history. Only an old write proves that its copy did not start empty while this copy was
+        // offline. Default values prove nothing, because they always have the earliest timestamp.
         let mut outdated_before = None;
         if let Some(gap) = history.gap {
             let old_times = DEFAULT_TIME + 1..gap.provisional_before;
@@ -447,7 +464,7 @@ impl Replication {
         let count = if is_initial_sync() { MAX_PULLS } else { 1 };
         let mut permits = self.pull_permits.acquire_many(count).await.ok()?;
 
-        // The initial sync may have ended while this task was waiting.
+        // The initial sync may have ended while this task was waiting. One permit is then enough.
         if !is_initial_sync() {
             let surplus = permits.split(permits.num_permits() - 1);
             drop(surplus);
@@ -465,6 +482,7 @@ impl Replication {
         });
     }
 
+    /// Records since when pulls from a holder have been failing, which causes retries, and logs the failure.
     fn report_failed_pull(&self, from: &NodeId, error: &PullError) {
         let mut failing_since = None;
         if let Some(mut holder) = self.holder(from) {

@@ -82,6 +82,7 @@ impl Replication {
         let log = self.replica.contents().log.positions();
         let mut holders = self.holders.borrow_mut();
         let has_many_holders = holders.are_many();
+        // The oldest log position that is still needed. Each holder that gets pushes may lower it.
         let mut keep_from = if has_many_holders { log.end.saturating_sub(KEPT_FOR_FLUSH) } else { log.end };
 
         let mut last_batch = None;
@@ -94,13 +95,14 @@ impl Replication {
                 continue;
             }
 
-            // Flushes stop waiting for the holder when it has stalled.
+            // Request a turn for the moment at which the holder stalls, because flushes then stop waiting for it.
             if let Some(unanswered_since) = holder.unanswered_since {
                 turn.wake_at(unanswered_since + STALL_TIMEOUT);
             }
 
-            let must_pull = holder.is_legacy || holder.has_other_types || holder.pushed < log.start;
-            if must_pull {
+            // A holder that pushes cannot bring up to date gets a gap instead.
+            let has_missed_trimmed_writes = holder.pushed < log.start;
+            if holder.is_legacy || holder.has_other_types || has_missed_trimmed_writes {
                 holder.skip_to(log.end);
             }
             keep_from = keep_from.min(holder.pushed);
@@ -114,6 +116,7 @@ impl Replication {
         }
         drop(holders);
 
+        // Broadcasts read from the same log.
         let keep_from = keep_from.min(self.broadcast_position.get());
         if keep_from > log.start {
             self.replica.update(|contents, _| contents.log.trim(keep_from));
@@ -151,6 +154,7 @@ impl Replication {
         self.spawn(attempt, async move |this| {
             let end = batch.end;
             let bytes = batch.bytes();
+            // The response usually arrives first. If a flush needs later writes before then, they are pipelined.
             let mut first_push = pin!(this.send_batch(&id, batch));
             tokio::select! {
                 biased;
@@ -226,6 +230,7 @@ impl Replication {
                 in_flight.push_back(self.send_batch(id, batch).boxed_local());
             }
 
+            // Wait for a response, for a turn that may have brought new writes, or for the end of the interval.
             tokio::select! {
                 biased;
                 Some(outcome) = in_flight.next() => {
@@ -261,7 +266,8 @@ impl Replication {
     fn record_push(&self, id: &NodeId, copy_id: Option<u64>, outcome: PushOutcome) -> bool {
         let PushOutcome { start, end, sent_at, response, .. } = outcome;
         let Some(mut holder) = self.holder(id) else { return false };
-        // The response may come from a copy that the holder has since closed.
+        // The response may come from a copy that the holder has since closed. It is also useless if the batch does not
+        // continue from the holder's position, because it says nothing about the writes in between.
         if holder.has_replaced_copy(copy_id) || holder.pushed < start {
             return false;
         }
@@ -280,7 +286,8 @@ impl Replication {
 
         match receipt {
             Receipt::Merged | Receipt::MergedButLeaving => holder.record_merged_batch(end),
-            // The holder does not know this node's types yet. It compares them first, and then pulls.
+            // A holder responds with this reason if it does not know this node's types yet. It compares them first,
+            // and then pulls.
             Receipt::Refused(MissingReason::Timeout) => holder.skip_to(end),
             Receipt::Refused(reason) => {
                 if reason == MissingReason::Expired {

@@ -40,6 +40,7 @@ impl Replication {
         report
     }
 
+    /// Pulls from each possible holder once. Writes to `results` as it goes, so that they survive a timeout.
     async fn pull_from_all(&self, results: &mut PullResults) {
         // Repeat, because a response can reveal further holders.
         loop {
@@ -59,6 +60,7 @@ impl Replication {
                 let result = match result {
                     Ok(()) | Err(PullError::NotOpen) => Ok(()),
                     Err(PullError::Refused(reason)) => Err(reason),
+                    // Any other failure leaves the member counted as timed out.
                     Err(_) => continue,
                 };
                 results.insert(id, result);

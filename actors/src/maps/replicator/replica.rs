@@ -1,5 +1,8 @@
 //! This node's copy of one shared map. The application's threads read and write the copy directly, and the
 //! Replicator actor merges writes from peers into it. The other nodes that have the map open are its *holders*.
+//!
+//! A removal leaves a *tombstone*. The copy's *expiry cutoff* is the time before which all of its writes have expired.
+//! Every [update](Replica::update) first removes expired writes, so some readers use it to get a current cutoff.
 
 use std::hash::Hasher;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
@@ -87,8 +90,7 @@ pub(crate) struct Replica {
     pub(crate) has_larger_holder: AtomicBool,
     /// Whether this copy was filled from a copy that had evicted entries, and is still fetching from other holders.
     pub(crate) has_unread_holder: AtomicBool,
-    /// The highest expiry cutoff that this copy or a peer had during a pull, in microseconds since 1970. A copy has
-    /// dropped all writes before its expiry cutoff.
+    /// The highest expiry cutoff that this copy or a peer had during a pull, in microseconds since 1970.
     pub(crate) highest_cutoff: AtomicU64,
     pub(super) common: Arc<Common>,
     contents: RwLock<Contents>,
@@ -171,6 +173,7 @@ impl Replica {
         self.modify_status(|status| status.sync_state = state);
     }
 
+    /// Changes the status, and updates the lock-free mirror of its sync state.
     fn modify_status(&self, change: impl FnOnce(&mut Status)) {
         self.status.modify(|status| {
             change(status);
@@ -178,7 +181,7 @@ impl Replica {
         });
     }
 
-    /// Returns whether the copy is open and has not completed its initial sync.
+    /// Returns whether the copy is neither synced nor closed.
     pub(crate) fn awaits_sync(&self) -> bool {
         let status = self.status.borrow();
         !status.sync_state.is_synced() && !status.is_closed
@@ -310,7 +313,8 @@ impl Replica {
         result
     }
 
-    /// Removes a limited number of expired writes. In a map without a TTL, only tombstones expire.
+    /// Removes a limited number of expired writes. In a map without a TTL, only tombstones expire. Also adapts the
+    /// expiry cutoff to a clock that was set back, and forgets an offline period that is long past.
     fn expire(&self, contents: &mut Contents, now: u64) {
         let cutoff = self.ttl().map_or(0, |ttl| now.saturating_sub(ttl));
         if self.was_clock_set_back(contents, now) {
@@ -353,7 +357,8 @@ impl Replica {
     }
 
     fn expire_tombstones(&self, contents: &mut Contents, now: u64) {
-        // Keep a restored copy's tombstones, because other old files may still contain the removed entries.
+        // A copy from an old file has a gap in its history. Its tombstones do not age beyond the file's last sync,
+        // because other old files may still contain the removed entries.
         let last_sync = contents.history.gap.map_or(now, |gap| gap.last_sync);
         let cutoff = last_sync.saturating_sub(self.retention());
 

@@ -153,6 +153,7 @@ impl Replicas {
     pub(super) fn remove(&self, replica: &Replica) {
         lock(&self.by_name).retain(|_, other| other.map_id != replica.map_id);
         replica.free();
+        // Replicator forgets the closed map in its next turn.
         replica.schedule();
     }
 
@@ -174,6 +175,7 @@ impl Replicas {
         let response = request(&self.common.node, |reply| ToReplicator::HandOver { timeout, reply }).await;
         let lost_names = match response {
             Some(lost_names) => lost_names,
+            // Without a response, no handoff is confirmed.
             None => replicas.iter().map(|replica| replica.name.to_string()).collect(),
         };
         (guard, lost_names)
@@ -205,7 +207,8 @@ impl Replica {
     }
 }
 
-/// Sends an idempotent request to Replicator. Returns `None` if the node has stopped, or the map is closed.
+/// Sends an idempotent request to Replicator, and repeats it if its reply channel is dropped, as in a panic. Returns
+/// `None` if the node has stopped, or the map is closed.
 async fn request<T>(node: &MessagingNode, message: impl Fn(Reply<T>) -> ToReplicator) -> Option<T> {
     for _ in 0..MAX_ATTEMPTS {
         let (reply, response) = oneshot::channel();

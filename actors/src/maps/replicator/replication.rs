@@ -59,7 +59,9 @@ pub(super) struct Replication {
     pub(super) node: Rc<MapsNode>,
     pub(super) replica: Arc<Replica>,
     pub(super) holders: RefCell<Holders>,
+    /// The search for further holders.
     pub(super) search: RefCell<Search>,
+    /// How far this copy has come in fetching all entries from the holders.
     pub(super) fill: Cell<Fill>,
     /// This node's clock when it last agreed with the clock of a peer.
     pub(super) agreed_clock: Cell<Option<ClockReading>>,
@@ -77,7 +79,7 @@ pub(super) struct Replication {
     pub(super) send_directly_before: Cell<u64>,
     /// Counts the flushes in progress through its reference count. Each flush holds a clone of this `Rc`.
     pub(super) flushes: Rc<()>,
-    /// Counts the running calls to `drop_provisional` in the same way.
+    /// Counts, in the same way, the running tasks that drop outdated entries which were restored from an old file.
     pub(super) provisional_sweeps: Rc<()>,
     /// Notified each time that a flush begins to wait.
     pub(super) flush_began: Notify,
@@ -142,7 +144,8 @@ impl Replication {
         }
     }
 
-    /// During a burst of writes, requests a later turn instead of this turn, and returns true.
+    /// During a burst of writes, requests a later turn instead of this turn, and returns true. A flush is never
+    /// postponed. Also starts the next window for counting writes when the current window has ended.
     pub(super) fn postpone_during_burst(&self, turn: &mut Turn) -> bool {
         let window = self.burst_window.get();
         let log_end = self.log_end();
@@ -335,6 +338,7 @@ fn delay_until_next_sweep(contents: &Contents, lifetime: u64, now: u64) -> Optio
         // Tombstones outlive their retention in a copy that was restored from an old file.
         return Some(MAX_EXPIRY_WAIT);
     };
+    // The write expires one microsecond after its last valid time.
     let delay = Duration::from_micros(remaining.saturating_add(1));
     Some(delay.clamp(EXPIRY_INTERVAL, MAX_EXPIRY_WAIT))
 }

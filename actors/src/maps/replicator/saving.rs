@@ -105,6 +105,7 @@ impl Replication {
         self.report_save(file, error);
     }
 
+    /// Records the result of a save for the metrics and for flushes. `error` is `None` if the save has succeeded.
     pub(super) fn report_save(&self, file: &FileState, error: Option<String>) {
         let mut health = lock(&self.replica.health);
         health.is_save_failing = error.is_some();
@@ -135,6 +136,8 @@ impl Replication {
         );
     }
 
+    /// Saves the map. Appends to the journal if the changed keys are known and the journal is usable, and otherwise
+    /// rewrites the base.
     pub(super) async fn save(&self, file: &FileState) -> Result<(), ThreadError> {
         let files = &mut *file.files.lock().await;
         // The flag stays off if this save fails or panics, so that nothing is appended to a torn record.
@@ -213,6 +216,8 @@ impl Replication {
 
         replica.update(|contents, now| {
             let state = self.state_to_save(file, contents.revision);
+            // The last sync is the time until which all peers have this copy's writes. It advances only while the
+            // copy is synced, and no further than the start of a peer's absence.
             let last_sync =
                 if state.is_synced { state.absent_since.unwrap_or(now) } else { file.last_sync.get() };
             let header = MapFile {

@@ -135,6 +135,7 @@ impl Replication {
             }
         }
 
+        // Search until this copy is synced. Afterwards, only the members that have not answered yet are greeted.
         if !self.replica.is_open_and_synced() {
             let is_alone = self.node.core.view.borrow().alive_count() == 1;
             let max_backoff = if is_alone { MAX_BACKOFF_ALONE } else { MAX_SEARCH_BACKOFF };
@@ -173,7 +174,7 @@ impl Replication {
         !self.search.borrow().unasked.is_empty()
     }
 
-    /// Asks all other members again whether they have the map open.
+    /// Plans to ask all members that are not known holders whether they have the map open.
     pub(super) fn ask_all_members(&self) {
         for id in self.other_members() {
             let is_known_holder = self.holder(&id).is_some();
@@ -192,6 +193,7 @@ impl Replication {
         }
         self.replica.schedule();
 
+        // A search is conclusive only if this node knows the members of its cluster.
         let is_first_search = self.search.borrow().finished_searches == 0;
         if is_first_search {
             let _ = timeout(JOIN_TIMEOUT, self.wait_for_join()).await;
@@ -225,6 +227,7 @@ impl Replication {
             return;
         }
 
+        // If a complete search has found no synced holder, this is the first copy in the cluster.
         let is_first_copy =
             has_searched_cluster && !findings.has_failures && self.fill.get() == Fill::Incomplete;
         if is_first_copy {
@@ -271,6 +274,7 @@ impl Replication {
         // The node is alone. Whether that is final depends on why it has formed a cluster of its own.
         match attempts.basis_of_lone_node() {
             Some(Basis::NoSeeds | Basis::Bootstrap | Basis::OthersGone) => true,
+            // Peers that knew this node before a restart may still reconnect to it.
             Some(Basis::MostSeeds | Basis::ReadyPeer) => self.uptime() >= REDISCOVERY_TIME,
             // Unless its peers have left or are gone, this node may be partitioned from them.
             Some(Basis::RejoinFile) | None => {
@@ -309,6 +313,7 @@ impl Replication {
     async fn search_members(&self) -> Findings {
         let mut members = self.other_members();
         members.shuffle(&mut *lock(&self.node.core.shared_rng));
+        // This search replaces any greetings that were planned.
         self.search.borrow_mut().unasked.clear();
         if members.len() > MAX_CONCURRENT_GREETINGS {
             self.announce();
@@ -331,6 +336,7 @@ impl Replication {
         let mut greetings = FuturesUnordered::new();
         let mut straggler_deadline = None;
         loop {
+            // Start further greetings.
             let has_all_entries = self.has_all_entries();
             let has_asked_enough = candidates.asked.len() >= MAX_ASKED && self.holders.borrow().are_many();
             while greetings.len() < MAX_CONCURRENT_GREETINGS && !has_asked_enough {
@@ -342,6 +348,8 @@ impl Replication {
                 }
             }
 
+            // Wait for the next result. While this copy has all entries, the remaining greetings get a limited time.
+            // A later response can reveal that entries are missing after all, which lifts that limit.
             let deadline = if has_all_entries {
                 *straggler_deadline.get_or_insert_with(|| after(STRAGGLER_TIMEOUT))
             } else {
@@ -352,6 +360,7 @@ impl Replication {
                 Ok(Some((result, id))) => self.record_finding(&id, result, &mut findings),
                 // Keep waiting for a holder that may have older entries than those that this copy has received.
                 Err(_) if !self.has_all_entries() => {}
+                // All greetings have finished, or the time for stragglers is over.
                 Ok(None) | Err(_) => return findings,
             }
         }

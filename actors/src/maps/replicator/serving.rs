@@ -37,6 +37,7 @@ const INSTANCE_OVERHEAD: usize = 12;
 const MAX_LOOKUP_KEYS: usize = 2;
 
 impl Replicator {
+    /// Records a peer's description of its copy, and responds with a description of this node's copy.
     pub(super) fn on_greet(&self, request: Greet) -> Option<Greeting> {
         let map = self.find(&request.name)?;
         let from = request.from.id();
@@ -46,9 +47,11 @@ impl Replicator {
         let profile = map.profile();
         if let Some(mut holder) = map.holder(&from) {
             holder.set_synced(peer.is_synced);
+            // If the response describes this copy as unsynced, the peer must be notified when that changes.
             holder.needs_sync_notice |= !profile.is_synced;
         }
 
+        // If this copy comes from an old file, a pull from a more recent copy shows which entries have been removed.
         let is_outdated = profile.history.outdated_before(&peer.history, map.replica.retention()).is_some();
         if is_outdated && type_mismatch.is_none() {
             map.pull_later(&from);
@@ -77,6 +80,7 @@ impl Replicator {
         request: Fetch,
         cutoffs: Cutoffs,
     ) -> ResponseActFuture<Self, Option<Fetched>> {
+        // The request refers to the copy that the peer has greeted, not to a copy that was opened since.
         let map = self.find(&request.name).filter(|map| map.replica.map_id == request.opening);
         self.respond_with_page(map, move |map| map?.build_page(&request, cutoffs))
     }
@@ -138,6 +142,7 @@ impl Replicator {
         })
     }
 
+    /// Fetches the maps of a leaving peer of version 0.1.2. Responds with the names of those that this node now has.
     pub(super) fn on_hand_over(
         &self,
         from: NodeId,
@@ -149,6 +154,7 @@ impl Replicator {
                 maps.push((map, *checksum));
             }
         }
+        // A request that repeats a name must not cause several pulls.
         sort_by_key(&mut maps, |(map, _)| map.replica.map_id);
         maps.dedup_by_key(|(map, _)| map.replica.map_id);
 
@@ -215,6 +221,7 @@ impl Handler<Merge> for Replicator {
 
         for (name, checksum) in checksums {
             let Some(map) = self.find(&name) else { continue };
+            // This comparison replaces the next periodic comparison with a random holder.
             map.next_repair.set(after(self.node.core.config.push_pull_interval));
             // The pull also introduces this node, which the holder may not know yet.
             if map.holder(&merge.from).is_none() || map.checksum() != checksum {
@@ -282,6 +289,7 @@ impl Replication {
         let max_bytes = self.max_page_size(usize::MAX);
         let after = request.after.as_deref();
         let page = self.replica.update(|contents, _| {
+            // Leave out the unverified entries from an old file, which that version would take for confirmed entries.
             let since = contents.history.gap.map_or(0, |gap| gap.provisional_before);
             contents.page_within(since, Cutoffs::default(), &request.digest, after, max_bytes)
         });
@@ -324,7 +332,7 @@ impl Replication {
                 self.node.core.counters.count_drop(DropReason::Undecodable);
                 Err(MissingReason::OtherTypes)
             }
-            // The pull compares the types and fetches the writes.
+            // The peer's types are unknown. The pull compares them and fetches the writes, so the refusal is temporary.
             None => {
                 self.pull_later(from);
                 Err(MissingReason::Timeout)

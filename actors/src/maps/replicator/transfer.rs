@@ -95,7 +95,9 @@ impl Replication {
 
         let mut remaining_bytes = self.max_transfer_size();
         let mut last_progress = now();
+        // The key after which the next page starts, or `None` for the first page.
         let mut cursor = None;
+        // Refused writes fail the transfer only at its end, because the writes of later pages may be acceptable.
         let mut first_refusal = None;
         let mut peer_keys = PeerKeys::new();
         loop {
@@ -118,11 +120,13 @@ impl Replication {
                 break;
             }
 
+            // Give up on a transfer that would never end.
             if merged.new > 0 {
                 last_progress = now();
             }
             remaining_bytes = remaining_bytes.saturating_sub(page_bytes.max(MIN_PAGE_COST));
-            let is_cursor_stuck = page.next <= cursor;
+            let is_cursor_stuck =
+                page.next.as_ref().zip(cursor.as_ref()).is_some_and(|(next, current)| next <= current);
             if is_cursor_stuck || remaining_bytes == 0 || now() > last_progress + PROGRESS_TIMEOUT {
                 return Err(first_refusal.map_or(PullError::Endless, PullError::Refused));
             }

@@ -106,6 +106,7 @@ impl Replica {
         &self,
         changes: &[(Vec<u8>, Option<Vec<u8>>)],
     ) -> Result<(), (usize, ShareError)> {
+        // Start from the current values of the keys, because a change frees the memory of the value that it replaces.
         let unlimited = Room::Size(usize::MAX);
         let mut scratch = if self.options.ttl.is_some() { LwwMap::expiring() } else { LwwMap::default() };
         for (key, _) in changes {
@@ -114,6 +115,7 @@ impl Replica {
             }
         }
 
+        // The scratch map may grow by as much as the real map has free.
         let contents = self.contents();
         let free_bytes = self.budget().saturating_sub(self.budget_used(&contents));
         let tombstones = contents.map.tombstones();
@@ -193,6 +195,7 @@ impl Replica {
     pub(crate) fn evict_before(&self, time: u64) {
         let evicted = self.update(|contents, _| {
             let old_len = contents.map.len();
+            // A new revision makes the map's file store the new expiry cutoff.
             contents.revision += 1;
             self.with_accounting(contents, |contents| contents.expire(time));
             old_len - contents.map.len()
@@ -212,6 +215,7 @@ impl Replica {
         }
     }
 
+    /// Stores a local write within the memory budget. A `value` of `None` removes the key.
     fn set(
         &self,
         contents: &mut Contents,
