@@ -239,6 +239,7 @@ impl<T: Item> Inbox<T> {
             return;
         }
 
+        // The new report replaces any queued report, which then counts as coalesced instead.
         if queues.accusation.is_some() {
             increment(&self.traffic.coalesced);
         }
@@ -260,6 +261,7 @@ impl<T: Item> Inbox<T> {
     /// Removes and returns the next item: an accusation first, then control messages, then updates.
     pub(crate) fn take(&self) -> Option<T> {
         let mut queues = lock(&self.queues);
+        // The actor is running, which is all that a nudge asks for.
         queues.is_nudged = false;
         let item = queues.pop();
         drop(queues);

@@ -57,7 +57,8 @@ impl Core {
         Some(Accepted { arrival, nested: None })
     }
 
-    /// Decides whether a node that is leaving, or has left, accepts a message.
+    /// Decides whether a node that is leaving, or has left, accepts a message. A refused message has already been
+    /// counted as arrived, so it is counted as finished here.
     #[cold]
     fn accept_only_own_message(
         &self,
@@ -89,7 +90,7 @@ impl Intake {
     fn begin_nested_request(&self) -> Option<NestedRequest> {
         let request = NestedRequest { _token: self.nested_token.clone() };
 
-        // Both counts include the new request.
+        // Both counts include the new request. The reference that `Intake` itself holds is not a request.
         let unfinished_count = self.unfinished();
         let nested_count = Arc::strong_count(&self.nested_token) as u64 - 1;
         (unfinished_count > nested_count).then_some(request)

@@ -50,6 +50,7 @@ impl ContactClock {
         let mut last_contact = lock(&self.last_contact);
         last_contact.monotonic.answered(sent_at, now(), config, member_count);
 
+        // The monotonic clock misses a suspension of the host, so an outage on the wall clock is passed on to it.
         let outage = last_contact.long_outage(wall_now, config, member_count);
         if outage.is_some() {
             last_contact.monotonic.doubt(now(), config, member_count);
@@ -61,7 +62,8 @@ impl ContactClock {
         outage
     }
 
-    /// Records that peers have declared this node dead, although they still answer it.
+    /// Records that peers have declared this node dead, although they still answer it. The contact then does not count
+    /// as [recent](Self::is_recent) for a while.
     pub(crate) fn doubt(&self, now: Instant, config: &Config, member_count: usize) {
         lock(&self.last_contact).monotonic.doubt(now, config, member_count);
     }

@@ -58,6 +58,7 @@ impl MainUser {
         let is_from_candidate = thread.is_some() && thread == self.candidate;
         if is_from_candidate {
             self.score = (self.score + 1).min(MAX_SCORE);
+            // Look the arbiter up only at the moment at which the candidate becomes the main user.
             if self.score == MIN_SCORE && self.arbiter.is_none() {
                 self.arbiter = find_arbiter();
             }

@@ -30,9 +30,10 @@ pub(crate) struct Overload {
 impl Overload {
     /// Records that a request with this `timeout` has expired, which starts or prolongs the overload.
     pub(crate) fn note_expiry(&mut self, timeout: Duration, now: Instant) {
-        let ends_at = now.checked_add(timeout);
-        if ends_at > self.ends_at {
-            *self = Self { ends_at, expired_timeout: timeout };
+        let Some(ends_at) = now.checked_add(timeout) else { return };
+        let is_later = self.ends_at.is_none_or(|current_end| ends_at > current_end);
+        if is_later {
+            *self = Self { ends_at: Some(ends_at), expired_timeout: timeout };
         }
     }
 

@@ -42,7 +42,7 @@ impl Timers {
     }
 
     /// Waits for a response until `deadline`. This is cheaper than [`timeout_at`](Self::timeout_at) if the response
-    /// arrives long before that time.
+    /// arrives long before that time, because such waits share one [`Alarm`] instead of creating a timer each.
     #[inline]
     pub(crate) async fn response_until<F: Future + Unpin>(
         &self,
@@ -61,6 +61,7 @@ impl Timers {
             }
         }
 
+        // Either this is the node's thread, or the alarm has rung. The rest of the wait needs its own timer.
         self.timeout_at(deadline, response).await.ok()
     }
 

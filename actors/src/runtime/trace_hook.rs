@@ -45,7 +45,8 @@ impl Core {
 
         let span = self.catch_hook_panic(|| {
             let local_id = self.view.borrow().local().id.clone();
-            // A link starts a new trace, which would discard the decision not to sample.
+            // A linked span starts a new trace, which would discard the sender's decision not to sample. An unsampled
+            // message therefore always gets a child span.
             let relation = if context.is_sampled() { label.relation } else { SpanRelation::Child };
             hook.extract(&IncomingTrace {
                 context,

@@ -66,6 +66,7 @@ impl TypeMismatches {
         let why = logs::text(why).to_string().into();
 
         let mut entries = lock(&self.entries);
+        // Remove any previous entry first, so that replacing it evicts no other entry. Its last refusal is kept.
         let refused_at = entries.remove(&key).and_then(|previous| previous.refused_at);
         if entries.len() >= MAX_ENTRIES
             && let Some((oldest_key, _)) = entries.iter().min_by_key(|(_, entry)| entry.used_at)

@@ -43,6 +43,7 @@ impl Waits {
         Wait { _description: description }
     }
 
+    /// Lists the current waits. If there is none, names the steps of a leave that register no [`Wait`].
     fn describe(&self) -> String {
         let active: Vec<_> = lock(&self.descriptions).iter().filter_map(Weak::upgrade).collect();
         match active.len() {

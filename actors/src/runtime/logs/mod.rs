@@ -193,6 +193,7 @@ const FIRST_PLAIN_INDEX: usize = FIRST_PANIC_INDEX + PANIC_SOURCES.len();
 const CATEGORY_COUNT: usize = FIRST_PLAIN_INDEX + PLAIN_LINES.len();
 
 impl LogLine {
+    /// Returns the rate limiter's index for this category. [`summary`] maps an index back to its category.
     fn index(self) -> usize {
         let error_offset = |error| WireError::ALL.iter().position(|known| *known == error).unwrap_or(0);
         match self {
@@ -285,6 +286,7 @@ impl LogState {
         };
 
         let subjects = self.subjects.entry(index).or_default();
+        // A limit of zero suppresses the line, but still counts it for the summary.
         let max_lines = if subjects.must_suppress(&subject) { 0 } else { MAX_LINES_PER_INTERVAL };
         let unreported = self.rate_limit.say(index, max_lines, now);
 
@@ -329,7 +331,7 @@ impl Logs {
     }
 
     /// Applies the rate limit to one log line, and returns true if the line may be written. Otherwise,
-    /// records the line as suppressed and returns false.
+    /// records the line as suppressed and returns false. Also writes the category's summary if that is overdue.
     pub(crate) fn may_write(&self, key: impl Into<LogKey>) -> bool {
         let key = key.into();
         let index = key.line.index();
@@ -406,6 +408,7 @@ impl Logs {
 
     /// Logs any outstanding summaries of suppressed lines. Called when the node stops.
     pub(crate) fn write_last_summaries(&self) {
+        // `last_words` returns the suppressed lines even if their interval has not ended.
         self.write_summaries(LogRateLimit::last_words);
     }
 }

@@ -24,8 +24,8 @@ enum Access {
 
 impl RunningStore {
     /// Starts the store's thread, unless the store is in memory.
-    pub(crate) fn start(place: ConfiguredStore) -> io::Result<Self> {
-        match place {
+    pub(crate) fn start(configured: ConfiguredStore) -> io::Result<Self> {
+        match configured {
             ConfiguredStore::Thread { thread_name, place, store } => {
                 let thread = UserThread::start(thread_name, store)?;
                 Ok(Self { place, access: Access::Thread(thread) })

@@ -27,6 +27,7 @@ struct StoreState {
     files: BTreeMap<String, Vec<u8>>,
     save_attempts: u64,
     saved_bytes: u64,
+    /// Whether a simulated power failure is planned or has occurred.
     power: maps::Power,
     /// The error with which every load and save fails.
     injected_error: Option<io::ErrorKind>,

@@ -115,6 +115,7 @@ pub(super) fn rename(disk: &mut impl Disk, temporary: &Path, path: &Path) -> io:
         return Err(error);
     }
 
+    // A rename is durable only once its directory has been synced. The parent of a bare file name is the empty path.
     let directory = match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
         _ => Path::new("."),
