@@ -155,6 +155,7 @@ impl AnswerBox {
         queue.max_response_size = queue.max_response_size.min(hello.longest_answer as usize);
 
         let next_expected = hello.answers;
+        // The peer's link can be older than this queue, so the numbering continues where the peer expects it.
         if queue.is_new {
             queue.is_new = false;
             queue.send_queue.begin_at(Lane::Ordered, next_expected);
@@ -262,6 +263,19 @@ impl AnswerBox {
         }
     }
 
+    /// Drops the waiting responses that have expired, and refuses all others if the peer can no longer resume its link.
+    fn end_useless_responses(&self, queue: &mut AnswerQueue) {
+        self.drop_expired(queue);
+
+        let has_peer_given_up = now() >= queue.unread_since + reconnect_window(&self.core.config);
+        if has_peer_given_up {
+            let reason = "reply dropped: the requester read nothing for over link_window";
+            while let Some(answer) = queue.pop_waiting() {
+                self.refuse(queue, answer, reason);
+            }
+        }
+    }
+
     /// Adds a response to the waiting responses, and returns its ticket. Returns `None` if it is refused instead.
     #[cold]
     fn add_waiting(
@@ -298,6 +312,8 @@ impl AnswerBox {
 }
 
 impl AnswerSink for AnswerBox {
+    /// Refuses the response if it is too large, and otherwise queues it or lets it wait. Only a response that waits has
+    /// a ticket.
     fn answer(&self, request_id: u64, result: HandlerResult, deadline: Option<Instant>) -> Option<u64> {
         result.report_if_unfit(&self.core, &self.peer);
         let (kind, bytes) = result.split();
@@ -313,7 +329,7 @@ impl AnswerSink for AnswerBox {
             self.refuse(&mut queue, answer, &reason);
             None
         } else if cost > 0 && !queue.waiting.is_empty() {
-            // Only short responses may overtake the waiting responses.
+            // Only short responses, which cost nothing, may overtake the waiting responses.
             self.add_waiting(&mut queue, answer, deadline)
         } else {
             match queue.send_queue.push(Lane::Ordered, answer, cost) {
@@ -334,15 +350,7 @@ impl AnswerSink for AnswerBox {
     /// the state of its waiting responses.
     fn state(&self, ticket: u64) -> ResponseState {
         let mut queue = self.lock();
-        self.drop_expired(&mut queue);
-
-        let has_peer_given_up = now() >= queue.unread_since + reconnect_window(&self.core.config);
-        if has_peer_given_up {
-            let reason = "reply dropped: the requester read nothing for over link_window";
-            while let Some(answer) = queue.pop_waiting() {
-                self.refuse(&mut queue, answer, reason);
-            }
-        }
+        self.end_useless_responses(&mut queue);
 
         if ticket < queue.first_ticket {
             ResponseState::Ended

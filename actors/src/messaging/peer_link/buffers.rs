@@ -37,6 +37,12 @@ const MAX_HEADER_LEN: usize = 1 + 8 + 1 + 8 + 1;
 
 /// Frames waiting to be written. Small payloads are copied into one buffer, and large payloads are
 /// referenced.
+///
+/// The output is `small`, with each large payload inserted at its offset:
+///
+/// ```text
+///   small[..offset 0]   large[0]   small[offset 0..offset 1]   large[1]   small[offset 1..]
+/// ```
 #[derive(Default)]
 pub(super) struct WriteBuffer {
     /// The headers of all frames, and the small payloads.
@@ -228,7 +234,7 @@ impl ReadBuffer {
     }
 
     /// Returns whether the buffer is at a frame boundary, where the connection may close cleanly.
-    pub(super) fn is_complete(&self) -> bool {
+    pub(super) fn is_at_frame_boundary(&self) -> bool {
         self.start == self.end && self.discard_len == 0
     }
 
@@ -299,7 +305,8 @@ impl ReadBuffer {
         Ok(self.start + LENGTH + len <= self.end)
     }
 
-    /// Makes space in the buffer for the next read.
+    /// Makes space for the next read, by rewinding, compacting or growing the buffer. Fails if
+    /// the next frame is too long.
     fn make_room(&mut self) -> Result<(), WireError> {
         if self.start == self.end {
             self.start = 0;

@@ -190,6 +190,9 @@ impl<E: LinkEnd> Connection<E> {
 
     /// Reads and writes until the connection would block. Fails if the connection breaks, the peer violates
     /// the protocol, or the end closes the connection.
+    ///
+    /// Each iteration reads, passes the frames to the end, collects the end's own frames, and writes them. Leaving the
+    /// loop yields to other tasks, after which this task is polled again.
     pub(super) fn poll(
         &mut self,
         counters: &Counters,
@@ -209,22 +212,22 @@ impl<E: LinkEnd> Connection<E> {
 
             // If more frames are waiting, yield, so that the handlers first process the frames so far. Directly after a
             // read, yield only after the write below, because the peer would sit idle without an acknowledgement.
-            let has_more_frames = !self.end.must_acknowledge() && self.input.has_frame()?;
-            if has_more_frames && !has_read {
+            let must_yield = !self.end.must_acknowledge() && self.input.has_frame()?;
+            if must_yield && !has_read {
                 break;
             }
 
             let has_input = has_read || has_handled;
             self.check_keepalive(has_input, cx)?;
 
-            let is_unblocked = self.fill_output(cx)?;
+            let can_handle_frames_again = self.fill_output(cx)?;
             self.end.watch_peer(has_read, &mut self.output, cx)?;
             let has_written = self.write_output(counters, cx)?;
-            if has_more_frames {
+            if must_yield {
                 break;
             }
 
-            let has_progressed = has_input || is_unblocked || has_written;
+            let has_progressed = has_input || can_handle_frames_again || has_written;
             if !has_progressed && self.poll_delayed_frames(cx).is_pending() {
                 return Poll::Pending;
             }
@@ -243,7 +246,7 @@ impl<E: LinkEnd> Connection<E> {
 
         match self.input.poll_read(&mut self.channel, cx)? {
             Poll::Pending => Ok(ReadOutcome::Nothing),
-            Poll::Ready(0) if self.input.is_complete() => Ok(ReadOutcome::Closed),
+            Poll::Ready(0) if self.input.is_at_frame_boundary() => Ok(ReadOutcome::Closed),
             Poll::Ready(0) => Err(WireError::Truncated.into()),
             Poll::Ready(len) => {
                 counters.stream_bytes_received.fetch_add(len as u64, Relaxed);
@@ -368,16 +371,22 @@ fn handle_frames(input: &mut ReadBuffer, end: &mut impl LinkEnd) -> Result<bool,
         Ok(())
     })?;
 
-    // If the end does not want a long frame, it gets only the start of that frame, and the rest is never buffered.
+    skip_unwanted_long_frame(input, end)?;
+    end.after_frames()?;
+    Ok(has_handled)
+}
+
+/// If the next frame is a long frame that `end` does not want, passes only its start to `end`. The rest of that frame
+/// is never buffered.
+#[inline(always)]
+fn skip_unwanted_long_frame(input: &mut ReadBuffer, end: &mut impl LinkEnd) -> Result<(), StreamError> {
     if let Some((frame_start, len)) = input.long_frame()?
         && !end.accepts_long_frame(&frame_start, len)?
     {
         end.on_frame(frame_start)?;
         input.skip_frame()?;
     }
-
-    end.after_frames()?;
-    Ok(has_handled)
+    Ok(())
 }
 
 /// Handles a frame type that was added after version 1 of the wire protocol.

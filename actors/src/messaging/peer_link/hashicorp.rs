@@ -46,8 +46,8 @@ pub(super) async fn run(
     established_at: &mut Option<Instant>,
 ) -> Result<(), StreamError> {
     // The protocol has no handshake, so the link proceeds as if the peer had accepted one.
-    let hello = link.hello(carrier, &node.core);
-    link.welcomed(&node.core, &hello, &assumed_welcome(&hello, &node.core.config), addr, now())?;
+    let hello = link.next_hello(carrier, &node.core);
+    link.apply_welcome(&node.core, &hello, &assumed_welcome(&hello, &node.core.config), addr, now())?;
     *established_at = Some(now());
 
     let mut unused_connection = Some(first_connection);
@@ -79,7 +79,7 @@ pub(super) async fn run(
 
         // The peer sends no acknowledgement, so acknowledge the message on its behalf, without refusals.
         let next_number = message.number + 1;
-        link.acknowledged(&node.core, message.lane, next_number, &[])?;
+        link.apply_ack(&node.core, message.lane, next_number, &[])?;
     }
 }
 

@@ -184,7 +184,7 @@ pub(super) struct InboundKey {
 impl Inbounds {
     /// Returns the receive-side state of the link from a peer, creating the state if necessary. If the number
     /// of inbound links is at its limit, an idle link is evicted to make room. Returns `None` if room is
-    /// needed but no link is idle.
+    /// needed but no link is idle. Each call first removes the links that have expired.
     pub(super) fn get_or_create(&self, core: &Arc<Core>, key: InboundKey) -> Option<Arc<Inbound>> {
         let mut links = lock(&self.links);
 
@@ -244,6 +244,7 @@ impl AwaitedResponses {
     fn are_pending(&self, core: &Core) -> bool {
         let state = self.inbound.lock();
         let may_be_connected = state.closed_at.is_none_or(|closed_at| now() < closed_at + RECONNECT_TIMEOUT);
+        // When the peer starts a new link, the responses of its old link are replaced, and are never acknowledged.
         let is_same_link = Arc::ptr_eq(&self.answers, &state.answers);
         if !may_be_connected || !is_same_link {
             return false;

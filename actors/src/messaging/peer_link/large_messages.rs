@@ -73,6 +73,7 @@ pub(super) async fn send(
             first = poll_fn(|cx| poll_message(link, &mut types, cx.waker())) => first,
             () = sleep(IDLE_TIMEOUT) => None,
         };
+        // There is no message if the link has ended, or has been idle for too long.
         let Some(first) = first else { return Ok(()) };
         link.begin_bulk_batch(first.kind);
 
@@ -181,7 +182,7 @@ async fn read_acknowledgement(
             return Err(WireError::Kind.into());
         };
         let refused = frames::refused(refused)?;
-        link.acknowledged(core, Lane::Bulk, next, &refused)?;
+        link.apply_ack(core, Lane::Bulk, next, &refused)?;
         link.stalls.bulk_acknowledged();
         return Ok(());
     }
@@ -237,6 +238,7 @@ async fn receive_message(
     }
 
     let payload = frame_bytes.slice_ref(frame.payload);
+    // The block releases the lock before a broadcast is awaited.
     let handler_receipt = {
         let state = inbound.lock();
         let bytes = Payload::Owned(payload.clone());
@@ -292,7 +294,7 @@ fn encode_responses(
         responses.push(encode(|out| pause.write(out)));
     }
 
-    // There is nothing to acknowledge if the message was a duplicate.
+    // A duplicate leaves nothing to acknowledge. Its sender would wait for an acknowledgement, so fail the connection.
     let Some(ack) = inbound.lock().receiver.ack(lane) else { return Err(WireError::Replayed.into()) };
     let refused = encode(|out| frames::append_refused(&ack.refused, out));
     let ack_frame = Frame::Ack { lane, next: ack.next, refused: &refused };

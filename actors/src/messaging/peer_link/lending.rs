@@ -130,18 +130,20 @@ struct Lender<'a, E> {
 impl<E: LinkEnd + Send + 'static> Lender<'_, E> {
     /// Polls the connection unless it is lent, and then offers it to its main user, if it has one.
     fn poll(&mut self, cx: &mut Context<'_>, on_node: &impl Fn(&mut E)) -> Poll<Result<(), StreamError>> {
+        // Wait while the borrower uses the connection, and then take it back.
         let mut loan = ready!(poll_return(&self.loan, &mut self.check_timer, cx));
         let borrower_result = loan.end_if_accepted();
         let Loan { connection: Some(connection), place, offer_id } = &mut *loan else {
             return Poll::Ready(Ok(()));
         };
 
-        // After a loan, a thread must qualify as the main user again.
+        // After a loan, a thread must qualify as the main user again. The timer exists only during a loan.
         let was_lent = self.check_timer.take().is_some();
         if was_lent {
             connection.end.with_main_user(MainUser::reset);
         }
 
+        // A result with which the borrower has stopped takes the place of this task's own poll.
         let polled = match borrower_result {
             Some(result) => Poll::Ready(result),
             None => connection.poll(&self.node.core.counters, cx),
@@ -156,6 +158,7 @@ impl<E: LinkEnd + Send + 'static> Lender<'_, E> {
             Poll::Pending => {}
         }
 
+        // The connection has nothing more to do for now, so this is the time to offer it.
         let candidate = connection.end.with_main_user(|main_user| find_borrower(main_user, place));
         if let Some((thread, arbiter)) = candidate
             && self.node.local.endpoint.has_movable_streams()
@@ -207,9 +210,11 @@ fn poll_return<'a, E>(
 ) -> Poll<MutexGuard<'a, Loan<E>>> {
     let is_check_due = check_timer.as_ref().is_some_and(|timer| timer.is_elapsed());
 
-    // Waiting for the lock at every check would stall the node's thread for as long as the borrower is busy.
+    // If the borrower holds the lock, the connection stays lent. Waiting for the lock at every check would stall the
+    // node's thread for as long as the borrower is busy.
     if let Some(mut loan) = try_lock(loan) {
         let stays_lent = match &mut loan.place {
+            // The check clears the flag, which the borrower must set again before the next check.
             Place::Lent { is_used, .. } if is_check_due => std::mem::take(is_used),
             Place::Lent { .. } => true,
             Place::Home | Place::Offered(_) | Place::Returned(_) => false,
@@ -250,6 +255,9 @@ struct Borrower<E> {
 
 impl<E: LinkEnd> Borrower<E> {
     /// Polls the connection, and records the new state of the loan. Returns `Ready` when the loan is over.
+    ///
+    /// The loan is returned with a result, given up because of a backlog, continued, or accepted. The lender is woken
+    /// unless the loan merely continues.
     fn poll(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut loan = lock(&self.loan);
         let Loan { connection: Some(connection), place, offer_id } = &mut *loan else {

@@ -41,9 +41,9 @@ pub(super) async fn run(
     established_at: &mut Option<Instant>,
 ) -> Result<(), StreamError> {
     // No handshake is exchanged, so the link proceeds as if a peer had accepted one.
-    let hello = link.hello(carrier, &node.core);
+    let hello = link.next_hello(carrier, &node.core);
     let addr = node.core.view.borrow().local().addr;
-    link.welcomed(&node.core, &hello, &assumed_welcome(&hello, &node.core.config), addr, now())?;
+    link.apply_welcome(&node.core, &hello, &assumed_welcome(&hello, &node.core.config), addr, now())?;
     *established_at = Some(now());
 
     let loopback = Loopback::new(node, link, carrier)?;
@@ -168,7 +168,7 @@ impl<'a> Loopback<'a> {
 
             if let Some(next_number) = next_number {
                 // Cannot fail, because these sequence numbers came from the same link.
-                let _ = self.link.acknowledged(&self.node.core, lane, next_number, &refused);
+                let _ = self.link.apply_ack(&self.node.core, lane, next_number, &refused);
                 refused.clear();
             }
         }

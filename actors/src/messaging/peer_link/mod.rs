@@ -181,7 +181,8 @@ impl PeerLink {
         let mut connection = self.connection(carrier);
         connection.redial.failed(established_at, now(), &mut *self.node.local.rng.borrow_mut());
 
-        // A running timeout is reset only if the connection delivered a message.
+        // Start the timeout for reaching the peer. If it is already running, it starts again only if the connection has
+        // made progress, for the same reason as in `on_up`.
         if connection.unreachable_since.is_none() || self.link.take_progress(carrier) {
             connection.unreachable_since = Some(now());
         }
@@ -206,6 +207,7 @@ impl PeerLink {
     /// Ends the link because the peer is gone. A peer that has left first gets time to acknowledge the last messages.
     fn close(&self, cause: Cause) {
         if let Some(closing_until) = self.link.close_after_leave(&self.node.core) {
+            // `on_timer` calls this method again at that time, or earlier if the acknowledgements arrive.
             self.timer.set(Some(closing_until));
             return;
         }
@@ -244,7 +246,8 @@ impl PeerLink {
     /// Starts the task of a connection if the connection is needed, its backoff has expired, and it has no task yet.
     fn dial_if_due(&self, carrier: Carrier, now: Instant) {
         let mut connection = self.connection(carrier);
-        if !self.link.is_wanted(carrier) {
+        let is_wanted = self.link.recheck_wanted(carrier);
+        if !is_wanted {
             connection.unreachable_since = None;
             return;
         }

@@ -111,6 +111,7 @@ async fn connect_and_transfer(
         return loopback::run(node, link, carrier, &mut guard.established_at).await;
     }
 
+    // This permit counts the connection towards `max_links` for as long as it is open.
     let _link_permit = node.capacity.outbound_permits.acquire().await.map_err(|_| StreamError::Unserved)?;
     // Limit the number of concurrent dials when many links start together. This permit is released after the
     // handshake, or earlier if the dial is slow.
@@ -119,7 +120,8 @@ async fn connect_and_transfer(
     let Some(member) = node.core.live_member(&link.peer) else { return Ok(()) };
     guard.remote = Some(member.addr);
     let connection = dial_peer(node, member.addr, &mut dial_permit).await?;
-    if !node.core.config.wire.has_links() {
+    let uses_hashicorp_wire = !node.core.config.wire.has_links();
+    if uses_hashicorp_wire {
         drop(dial_permit);
         return hashicorp::run(node, link, carrier, connection, member.addr, &mut guard.established_at).await;
     }
@@ -130,8 +132,9 @@ async fn connect_and_transfer(
         return Ok(());
     }
 
+    // The handshake consists of the hello, the welcome and, if both nodes support it, a reading of the peer's clock.
     let hello_sent_at = now();
-    let hello = link.hello(carrier, &node.core);
+    let hello = link.next_hello(carrier, &node.core);
     stream.write(&[&codec::encode_hello(&hello)]).await?;
     let response = codec::decode_welcome(&stream.read_answer(MAX_WELCOME).await?)?;
     drop(dial_permit);
@@ -144,7 +147,7 @@ async fn connect_and_transfer(
     }
 
     let established_at = now();
-    link.welcomed(&node.core, &hello, &welcome, member.addr, established_at)?;
+    link.apply_welcome(&node.core, &hello, &welcome, member.addr, established_at)?;
     guard.established_at = Some(established_at);
     increment(&node.core.counters.links_up);
 

@@ -94,6 +94,7 @@ impl LinkEnd for ReceivingEnd {
     ) -> Result<(), StreamError> {
         let Self { core, handlers, connection, main_user, .. } = self;
         let name = HandlerName::read(first.name_text()?);
+        // `Checked` means that `first` is being retried. The state is reset, because it applies to that message only.
         let has_applied_registrations = self.missing_handler == MissingHandler::Checked;
         self.missing_handler = MissingHandler::None;
 
@@ -111,7 +112,9 @@ impl LinkEnd for ReceivingEnd {
             Series { core, connection, state: &mut state, main_user, name, has_applied_registrations };
         let delivered = handlers.with_handler(name, |handler| {
             let delivered = series.deliver(handler, &first, frames)?;
-            self.outruns_handler = delivered.count > 1 && handler.backlog_on_this_thread() > FRAMES_PER_TURN;
+            // If a burst piles up for a handler on this thread, the connection must give that handler a turn.
+            let is_burst = delivered.count > 1;
+            self.outruns_handler = is_burst && handler.backlog_on_this_thread() > FRAMES_PER_TURN;
             Some(delivered)
         });
         let Some(DeliveredSeries { count, bytes, last_receipt }) = delivered else {
@@ -127,6 +130,8 @@ impl LinkEnd for ReceivingEnd {
         core.counters.lanes[first.lane as usize].received(count, bytes, last_receipt);
 
         self.is_blocked_on_ack = is_blocked_on_ack(&state);
+
+        // The acknowledgement of accepted requests waits for their responses. Any other is sent immediately.
         let expects_responses = last_receipt == Receipt::Taken && first.mode != DeliveryMode::OneWay;
         if expects_responses {
             self.requests_ack.add(count as usize, bytes);
@@ -157,8 +162,10 @@ impl LinkEnd for ReceivingEnd {
 
         let has_responses = state.answers.write_queued(cx.waker(), out);
 
+        // The delayed acknowledgement joins any responses or urgent acknowledgement, with which it shares a packet.
         let is_ack_urgent = std::mem::take(&mut self.is_ack_urgent);
-        let is_delay_over = self.requests_ack.take(&self.core.config, has_responses || is_ack_urgent);
+        let is_sending = has_responses || is_ack_urgent;
+        let is_delay_over = self.requests_ack.take(&self.core.config, is_sending);
         if is_ack_urgent || is_delay_over {
             write_acks(&mut state, out);
             self.is_blocked_on_ack = is_blocked_on_ack(&state);

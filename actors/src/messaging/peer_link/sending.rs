@@ -140,6 +140,7 @@ impl LinkEnd for SendingEnd {
 
     /// Fails if the peer keeps sending frames but does not acknowledge any messages.
     fn after_frames(&mut self) -> Result<(), StreamError> {
+        // Without a reading, `on_frame` has had no frame since the last call.
         let Some(now) = self.batch_read_at.take() else { return Ok(()) };
         let ack_timeout = self.core.config.link_window.max(KEEPALIVE_INTERVAL * MAX_SILENCES);
         if now.saturating_duration_since(self.kept_up_at) < ack_timeout {
@@ -149,6 +150,7 @@ impl LinkEnd for SendingEnd {
         if !self.link.is_acknowledged(Carrier::Main) {
             return Err(StreamError::Timeout);
         }
+        // A peer that has nothing to acknowledge keeps up.
         self.kept_up_at = now;
         Ok(())
     }
@@ -198,6 +200,7 @@ impl LinkEnd for SendingEnd {
         }
     }
 
+    /// Writes a ping if one is due, the queued messages, and the acknowledgement of the peer's responses.
     fn fill(&mut self, out: &mut WriteBuffer, cx: &mut Context<'_>) -> Result<(), StreamError> {
         // A new link to the peer may have replaced this link.
         if self.link.is_ended() {
@@ -225,6 +228,8 @@ impl LinkEnd for SendingEnd {
         Ok(())
     }
 
+    /// While the link waits for the peer, checks the peer's activity once per interval. Pings a silent peer, and fails
+    /// if the peer has stalled. These intervals also drive the periodic purge of a busy link.
     fn watch_peer(
         &mut self,
         has_read: bool,
@@ -265,9 +270,10 @@ impl LinkEnd for SendingEnd {
     }
 
     fn with_main_user<R>(&mut self, access: impl FnOnce(&mut MainUser) -> R) -> R {
-        self.link.main_user(access)
+        self.link.with_main_user(access)
     }
 
+    /// Purges the link's queue. Then ends the connection if it is dead, outdated or idle, and otherwise pings the peer.
     fn on_silence(&mut self, silences: u32, out: &mut WriteBuffer) -> Result<(), StreamError> {
         let now = now();
         self.purge(now);
@@ -308,7 +314,7 @@ impl SendingEnd {
         now: Instant,
     ) -> Result<(), StreamError> {
         let refused = frames::refused(refused)?;
-        let has_progressed = self.link.acknowledged(&self.core, lane, next_number, &refused)?;
+        let has_progressed = self.link.apply_ack(&self.core, lane, next_number, &refused)?;
         if !has_progressed {
             return Ok(());
         }

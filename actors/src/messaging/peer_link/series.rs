@@ -82,6 +82,7 @@ impl Series<'_> {
 
             handler.note_use(main_user, next.payload.len());
             let Some(receipt) = handler.deliver_next(core, message) else {
+                // The handler has stopped. The frame stays in the buffer, and begins the next series.
                 postpone(message);
                 break;
             };
@@ -96,7 +97,8 @@ impl Series<'_> {
     }
 }
 
-/// Returns `None` if the message has no handler yet, and must wait for the pending registrations.
+/// Delivers the first message of a series. If it has no handler, refuses it once the pending registrations have been
+/// applied. Until then, postpones it and returns `None`.
 fn deliver_first(
     core: &Core,
     handler: &FoundHandler<'_>,

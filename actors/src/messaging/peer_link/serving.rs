@@ -83,6 +83,7 @@ pub(crate) async fn serve(
     remote: SocketAddr,
 ) -> Result<(), StreamError> {
     let hello = codec::decode_hello(&stream.read_frame(MAX_HELLO).await?)?;
+    // This waits only if a test has injected a network fault.
     stream.await_member_faults(remote, &hello.from).await?;
 
     let is_encrypted = stream.key().is_some();
@@ -93,6 +94,7 @@ pub(crate) async fn serve(
         admission = Err(Refusal::Crowded);
     }
 
+    // The peer gets a response in either case. A refusal then ends the connection.
     let response = match &admission {
         Ok(admitted) => Ok(admitted.welcome.clone()),
         Err(refusal) => Err(refusal.clone()),

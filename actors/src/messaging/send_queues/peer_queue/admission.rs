@@ -3,6 +3,9 @@
 //! Four limits apply: the messages in the queue, the bytes in the queue, the requests without a response, and the
 //! node's budget for the bytes in all queues. Near a limit, a message is admitted only if its handler is within its
 //! fair [share](crate::messaging::send_queues::shares).
+//!
+//! Each limit begins with a *common part*, which any message may use. Its size depends on the sender's [`WhenFull`]: it
+//! is the whole limit for a sender that fails if the queue is full, and half of the limit for a sender that waits.
 
 use actix_rt::Arbiter;
 use memberlist_protocol::link::{Lane, SendBufferFull};
@@ -11,7 +14,7 @@ use memberlist_protocol::wire::handler_name::HandlerName;
 use super::handshake::select_lane;
 use super::{Link, LinkState};
 use crate::context::delivery::DeliveryReport;
-use crate::messaging::send_queues::message::{MessageKind, OutboundMessage};
+use crate::messaging::send_queues::message::OutboundMessage;
 use crate::messaging::send_queues::shares::{Usage, WhenFull};
 use crate::public_types::{Cause, SendError};
 use crate::runtime::{Core, now, thread};
@@ -35,6 +38,8 @@ impl Link {
             Err(error) => return Err((error, outbound.report)),
         };
 
+        // Nothing has to be undone below, because the push cannot fail: the queue itself is `UNLIMITED`, and only
+        // `admit` enforces limits.
         if outbound.report.is_unsent_request() {
             state.unsent_requests += 1;
         }
@@ -46,7 +51,8 @@ impl Link {
         };
         pushed.map_err(|(SendBufferFull, outbound)| (SendError::Full, outbound.report))?;
         state.shares.add(handler, len, when_full);
-        // The connection may be lent to the thread that queues most of the messages.
+
+        // Record the calling thread, because the thread that queues most of the messages may take over the connection.
         state.main_user.note(Some(thread::id()), len, Arbiter::try_current);
 
         self.wake_connection(state, lane.carrier());
@@ -58,7 +64,7 @@ impl Link {
     /// paused, or has pending requests while no more requests may be pending.
     pub(crate) fn is_at_limit(&self, core: &Core, handler: HandlerName<'static>) -> bool {
         let state = self.lock();
-        if state.is_paused(MessageKind::Tell(handler)) {
+        if state.is_handler_paused(handler) {
             return true;
         }
         state.is_at_request_limit(core) && state.requests.values().any(|request| request.handler == handler)
@@ -98,29 +104,35 @@ impl Link {
         if is_admitted { Ok(lane) } else { Err(SendError::Full) }
     }
 
-    /// Returns whether the message fits into its handler's share of each limit. If so, reserves its bytes in the budget.
+    /// Admits the message if it fits into its handler's share of each limit, and reserves its bytes in the budget.
+    /// Returns whether it has done so.
     #[cold]
     fn admit_by_share(&self, core: &Core, state: &mut LinkState, outbound: &OutboundMessage) -> bool {
         let max_count = core.config.peer_queue_depth;
         let max_bytes = core.config.peer_queue_bytes;
         let handler = outbound.kind.handler();
         let len = outbound.bytes.len();
-
-        // A sender that waits gets the lower limit only once such a message is queued for its handler. Senders that
-        // do not wait could otherwise keep the queue half full, and starve it.
-        let when_full =
-            if state.shares.has_waiting_sender(handler) { outbound.when_full } else { WhenFull::Fail };
+        let treated_as = state.sender_treatment(handler, outbound.when_full);
 
         let usage = state.shares.usage(handler, state.queue.held());
-        if !when_full.fits(max_count, usage.messages, 1) || !when_full.fits(max_bytes, usage.bytes, len) {
-            return false;
-        }
-        let is_request = outbound.report.is_unsent_request();
-        if is_request && !state.fits_request(max_count, handler, usage.messages, when_full) {
+        let fits_queue =
+            treated_as.fits(max_count, usage.messages, 1) && treated_as.fits(max_bytes, usage.bytes, len);
+        if !fits_queue {
             return false;
         }
 
-        self.budget.try_reserve(outbound.report.queue_bytes(len), usage.bytes, when_full)
+        // `max_count` also limits the requests without a response.
+        let is_request = outbound.report.is_unsent_request();
+        if is_request && state.open_requests() >= treated_as.common_part(max_count) {
+            state.remove_abandoned_requests();
+            let request_usage = state.request_usage(handler, usage.messages);
+            if !treated_as.fits(max_count, request_usage, 1) {
+                return false;
+            }
+        }
+
+        // The budget comes last, so that a refused message never has a reservation to undo.
+        self.budget.try_reserve(outbound.report.queue_bytes(len), usage.bytes, treated_as)
     }
 }
 
@@ -136,22 +148,17 @@ impl LinkState {
         self.open_requests() >= WhenFull::Wait.common_part(core.config.peer_queue_depth)
     }
 
-    /// Returns whether another request may wait for its response. `queued` counts the messages in the queue. Near the
-    /// limit, this first removes the requests whose callers have stopped waiting.
-    fn fits_request(
-        &mut self,
-        limit: usize,
-        handler: HandlerName<'_>,
-        queued: Usage,
-        when_full: WhenFull,
-    ) -> bool {
-        if self.open_requests() < when_full.common_part(limit) {
-            return true;
-        }
+    /// Returns the kind of sender whose limits apply to a new message for `handler`.
+    ///
+    /// Until a waiting sender has a message in the queue for this handler, every sender gets the higher limits of a
+    /// sender that fails. Senders that do not wait could otherwise keep the queue half full, and starve those that do.
+    fn sender_treatment(&mut self, handler: HandlerName<'static>, when_full: WhenFull) -> WhenFull {
+        if self.shares.has_waiting_sender(handler) { when_full } else { WhenFull::Fail }
+    }
 
-        self.requests.retain(|request| !request.reply.is_closed());
-
-        // The usage of the handler and of its KIND consists of their queued messages and their sent requests.
+    /// Returns the use of the request limit. The parts of `handler` and of its KIND consist of their `queued` messages
+    /// and their sent requests.
+    fn request_usage(&self, handler: HandlerName<'_>, queued: Usage) -> Usage {
         let mut usage = Usage { total: self.open_requests(), ..queued };
         for request in self.requests.values().filter(|request| request.handler.kind == handler.kind) {
             usage.of_kind += 1;
@@ -159,6 +166,6 @@ impl LinkState {
                 usage.of_handler += 1;
             }
         }
-        when_full.fits(limit, usage, 1)
+        usage
     }
 }

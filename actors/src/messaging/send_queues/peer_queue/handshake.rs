@@ -15,7 +15,7 @@ use crate::runtime::Core;
 impl Link {
     /// Builds the hello, the handshake message that opens the next connection. It states which messages this
     /// node has sent and which responses it has received. Each call assigns a new connection number.
-    pub(crate) fn hello(&self, carrier: Carrier, core: &Core) -> Hello {
+    pub(crate) fn next_hello(&self, carrier: Carrier, core: &Core) -> Hello {
         let from = core.view.borrow().local().id.clone();
         let mut state = self.lock();
         state.last_connection += 1;
@@ -35,7 +35,7 @@ impl Link {
 
     /// Processes the peer's handshake reply, `welcome`. Marks the connection as established, and requeues the
     /// messages that the peer has not received.
-    pub(crate) fn welcomed(
+    pub(crate) fn apply_welcome(
         &self,
         core: &Core,
         hello: &Hello,
@@ -45,6 +45,7 @@ impl Link {
     ) -> Result<(), InvalidAck> {
         let carrier = hello.carrier;
         let needs_bulk_connection = self.update(core, |state, ended| {
+            // The welcome acts as an acknowledgement, so it can end messages from earlier connections.
             let LinkState { queue, requests, .. } = state;
             queue.welcomed(carrier, &welcome.lanes, |outbound, id, outcome| {
                 end_message(ended, requests, outbound, id, outcome);
@@ -93,6 +94,7 @@ impl LinkState {
             return false;
         }
 
+        // Take out the messages that no longer fit their lane, and then queue each of them again or fail it.
         let mut oversized = Vec::new();
         self.queue.take_back(
             |lane, outbound| select_lane(lane, outbound.bytes.len(), limits) != Ok(lane),

@@ -131,7 +131,7 @@ struct LinkState {
     /// The paused handlers whose requests time out.
     overloads: SortedMap<HandlerName<'static>, Overload>,
     recent_resumes: RecentResumes,
-    /// Whether the main connection must watch the peer while bulk messages are unacknowledged.
+    /// Whether the main connection must stay open and ping the peer while bulk messages are unacknowledged.
     is_bulk_watched: bool,
     /// The message KINDs for which the peer's handler expects an incompatible type.
     incompatible_kinds: SortedSet<&'static str>,
@@ -149,6 +149,11 @@ struct LinkState {
 }
 
 impl LinkState {
+    /// Removes the sent requests whose callers have stopped waiting.
+    fn remove_abandoned_requests(&mut self) {
+        self.requests.retain(|request| !request.reply.is_closed());
+    }
+
     fn is_idle(&self, carrier: Carrier) -> bool {
         if !self.queue.is_empty(carrier) {
             return false;
@@ -278,9 +283,9 @@ impl Link {
         self.lock().connections[carrier as usize].is_up
     }
 
-    /// Returns whether the connection is needed. It is needed if messages are queued or responses are
-    /// expected. If this returns false, the next queued message notifies the PeerLink actor again.
-    pub(crate) fn is_wanted(&self, carrier: Carrier) -> bool {
+    /// Returns whether the connection is still needed, because messages are queued or responses are expected. If not,
+    /// withdraws the request for it, so that the next queued message notifies the PeerLink actor again.
+    pub(crate) fn recheck_wanted(&self, carrier: Carrier) -> bool {
         let mut state = self.lock();
         let is_wanted = state.ended.is_none() && !state.is_idle(carrier);
         if !is_wanted {
@@ -290,7 +295,7 @@ impl Link {
     }
 
     /// Calls `visit` with the record of which thread queues most of the messages.
-    pub(crate) fn main_user<R>(&self, visit: impl FnOnce(&mut MainUser) -> R) -> R {
+    pub(crate) fn with_main_user<R>(&self, visit: impl FnOnce(&mut MainUser) -> R) -> R {
         visit(&mut self.lock().main_user)
     }
 
@@ -335,6 +340,8 @@ impl Link {
     pub(crate) fn record_connection_end(&self, carrier: Carrier) {
         let mut state = self.lock();
         let connection = &mut state.connections[carrier as usize];
+        // Two fields outlive the connection: the next handshake sends `last_accepted`, and the PeerLink actor has yet
+        // to read `has_progressed`.
         *connection = ConnectionState {
             last_accepted: connection.last_accepted,
             has_progressed: connection.has_progressed,
@@ -370,7 +377,7 @@ impl Link {
         let mut has_written_request = false;
         while let Some((lane, number, outbound)) = queue.next(carrier) {
             has_written = true;
-            // A request that is sent again has already given up its reply channel.
+            // When a request is first written, its reply channel moves to `requests`, where the response finds it.
             if let DeliveryReport::Ask(reply) = &mut outbound.report
                 && let Some(reply) = reply.take()
             {
@@ -444,7 +451,7 @@ impl Link {
 
     /// Applies the peer's acknowledgement of the messages with sequence numbers below `next`. Returns whether it
     /// covers any messages that had not been acknowledged before.
-    pub(crate) fn acknowledged(
+    pub(crate) fn apply_ack(
         &self,
         core: &Core,
         lane: Lane,
@@ -492,7 +499,7 @@ impl Link {
     /// stopped waiting.
     pub(crate) fn purge(&self, core: &Core, now: Instant) {
         self.update(core, |state, ended| {
-            state.requests.retain(|request| !request.reply.is_closed());
+            state.remove_abandoned_requests();
 
             let is_obsolete = |_lane, outbound: &OutboundMessage| match outbound.kind {
                 MessageKind::Ask(_, deadline) => deadline <= now,
@@ -535,7 +542,8 @@ impl Link {
     }
 
     /// Locks the link's state and calls the closure `change` on it. If the closure ends any messages, this method
-    /// counts their outcomes. After releasing the lock, it reports the outcomes to the senders.
+    /// counts their outcomes. After releasing the lock, it wakes the senders that wait for capacity, returns the
+    /// messages' bytes to the budget, and reports the outcomes to their senders.
     fn update<R>(&self, core: &Core, change: impl FnOnce(&mut LinkState, &mut EndedMessages) -> R) -> R {
         let mut ended = EndedMessages::new();
         let mut state = self.lock();

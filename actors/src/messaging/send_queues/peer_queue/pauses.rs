@@ -69,6 +69,10 @@ impl LinkState {
         self.pauses.iter().any(|pause| is_for_handler(message, HandlerName::read(&pause.kind)))
     }
 
+    pub(super) fn is_handler_paused(&self, handler: HandlerName<'static>) -> bool {
+        self.is_paused(MessageKind::Tell(handler))
+    }
+
     /// Resumes sending all paused message kinds. A pause lasts only as long as its connection, because the
     /// peer can send the resume frame only over that connection.
     pub(super) fn resume_all(&mut self) {
@@ -120,6 +124,7 @@ impl Link {
         }
     }
 
+    /// Renews the pause of `kind`, or begins one and holds back the messages that are already queued.
     fn pause_locked(&self, mut state: MutexGuard<'_, LinkState>, kind: &str, now: Instant) {
         if let Some(pause) = state.pauses.iter_mut().find(|pause| *pause.kind == *kind) {
             pause.renewed_at = now;
@@ -159,7 +164,7 @@ impl Link {
     /// which [`shed_paused`](Self::shed_paused) acts.
     pub(crate) fn note_timeout(&self, handler: HandlerName<'static>, timeout: Duration) {
         let mut state = self.lock();
-        if state.is_paused(MessageKind::Tell(handler)) {
+        if state.is_handler_paused(handler) {
             state.overloads.entry(handler).or_default().note_expiry(timeout, now());
         }
     }
@@ -173,10 +178,10 @@ impl Link {
             let entry = state.overloads.iter_mut().find(|(overloaded, _)| **overloaded == handler);
             let Some((_, overload)) = entry else { return };
 
-            // `should_shed` also records what it finds: each late request is a further sign of overload, and each other
-            // request remains as a backlog.
+            // Select the late requests. Each of them counts as a further sign of overload, and any other paused request
+            // remains as a backlog.
             let mut has_backlog = false;
-            let should_shed = |_lane, outbound: &OutboundMessage| {
+            let select_and_count_late = |_lane, outbound: &OutboundMessage| {
                 let Some(times) = self.paused_request_times(outbound, handler, now) else { return false };
                 let is_late = overload.start_by(times, WAIT_DIVISOR, now) <= now;
                 if is_late {
@@ -186,7 +191,7 @@ impl Link {
                 }
                 is_late
             };
-            state.queue.take_back(should_shed, |lane, outbound| {
+            state.queue.take_back(select_and_count_late, |lane, outbound| {
                 ended.push(outbound.never_sent(lane, Cause::Expired));
             });
 

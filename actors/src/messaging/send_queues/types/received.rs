@@ -174,6 +174,7 @@ impl ReceivedTypes {
             self.compatibility(core, logged, sender, name, served)
         };
 
+        // Only full compatibility is cached here, because a cache hit accepts both messages and requests.
         if compatibility == Compatibility::All {
             self.last_compatible.set(Some(handler));
             if compatible.len() < MAX_SCHEMAS {
@@ -194,7 +195,7 @@ impl ReceivedTypes {
 
     /// Compares the handler's message type with the schema that the peer most recently sent for that handler.
     /// The result states whether the handler can accept one-way messages, and whether it can also accept
-    /// requests.
+    /// requests. It is stored with the schema, so that the same two types are not compared again.
     fn compatibility(
         &self,
         core: &Core,
@@ -240,7 +241,8 @@ impl ReceivedTypes {
         // Accept a schema that cannot be parsed, because it may come from a newer version.
         let Ok(sent) = Schema::read(schema) else { return Compatibility::All };
 
-        // The sender also needs the schema if only some values fail, so that it can name the field.
+        // If any value of the sent type could fail, schedule the served schema for `send_mismatches`. The sender needs
+        // it even if the types count as compatible below, so that it can name the field.
         if let Some(reason) = served.why_messages_may_fail(&sent, served.schema()) {
             self.unreported_mismatches.borrow_mut().push((name.into(), served.clone()));
             if let Some(peer) = sender.id() {

@@ -81,6 +81,7 @@ impl SentTypes {
         find_type: FindType,
         send: impl FnOnce(TypeFrame<'_>),
     ) {
+        // Cache the key before it is changed below, because `describe_if_needed` compares it with unchanged keys.
         self.last = Some(key);
 
         // The schemas of one connection are limited in number. So addresses, which are often short-lived, share one
@@ -102,18 +103,25 @@ impl SentTypes {
             return;
         }
 
-        let new_index = self.current_types.len();
-        let handler_index = *self.handler_indices.entry(handler).or_insert(new_index);
-        if handler_index == new_index {
-            self.current_types.push(key);
-        } else {
-            self.current_types[handler_index] = key;
-        }
-        self.described.insert(key, DescribedType { handler_index, type_id: message_type.id() });
+        self.set_current_type(key, handler, message_type.id());
 
         let mut name_buffer = [0; MAX_KIND];
         let name = handler.write(&mut name_buffer);
         send(TypeFrame::Sent(name, message_type.description()));
+    }
+
+    /// Records that the latest schema for `handler` is that of the type `key`.
+    #[inline]
+    fn set_current_type(&mut self, key: TypeKey, handler: HandlerName<'static>, type_id: TypeId) {
+        let new_index = self.current_types.len();
+        let handler_index = *self.handler_indices.entry(handler).or_insert(new_index);
+        let is_new_handler = handler_index == new_index;
+        if is_new_handler {
+            self.current_types.push(key);
+        } else {
+            self.current_types[handler_index] = key;
+        }
+        self.described.insert(key, DescribedType { handler_index, type_id });
     }
 
     /// Returns whether the latest schema that was sent for the handler of `key` is that of its type.
@@ -135,6 +143,7 @@ impl SentTypes {
             self.types.push(message_type.clone());
         }
 
+        // Sending a schema again for the same handler does not increase the number of schemas.
         self.described.len() < MAX_SCHEMAS || self.described.contains_key(&key)
     }
 
