@@ -125,11 +125,12 @@ impl PausedKinds {
         let mut repeats = self.repeats.borrow_mut();
         let mut pauses = self.pauses.borrow_mut();
 
+        // A pause stays while its handler is full. Otherwise it ends, with a resume if the peer may know of it.
         pauses.retain_mut(|pause| {
             let kind = pause.kind;
             let was_sent = std::mem::replace(&mut pause.is_sent, true);
 
-            let stays_paused = !handlers.is_half_free(kind, waker);
+            let stays_paused = !handlers.poll_may_resume(kind, waker);
             if stays_paused {
                 // Repeating the pause keeps the sender waiting, which is worthwhile only if the handler is not stuck.
                 let has_progressed = pause.check_progress(handlers, waker);

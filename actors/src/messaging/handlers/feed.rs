@@ -7,6 +7,9 @@
 //! The actor's [pump](super::pump) drives the feed in passes. A pass first collects results, and then forwards
 //! messages. Each message has a node-wide arrival number, by which the pump keeps the messages of several feeds in
 //! order.
+//!
+//! The messages that one pass forwards are a *batch*. Once the actor's thread is known, the pump moves from the node's
+//! thread to that thread.
 
 use std::mem::needs_drop;
 use std::sync::Arc;
@@ -114,6 +117,7 @@ impl<T: Handled> Feed for HandlerFeed<T> {
     fn collect(&mut self) {
         let Self { window, results, held_bytes, has_failed, .. } = self;
 
+        // The closure sees every ended message, and selects those that `results` must process.
         let mut has_succeeded = false;
         let ended = window.take_ended(|context, result| {
             *held_bytes -= context.size();
@@ -137,6 +141,7 @@ impl<T: Handled> Feed for HandlerFeed<T> {
         results.report_lost();
         results.check_responses(&self.waker);
 
+        // A new pass begins.
         self.has_forwarded = false;
         self.batch_left = 0;
     }
@@ -145,7 +150,8 @@ impl<T: Handled> Feed for HandlerFeed<T> {
         let unreported_before = self.unreported;
         let mut status = self.fill_window(max_arrival);
 
-        // A supervised handler may restart after a panic, but a stopped handler never runs again.
+        // After a failure, check whether the actor still runs. A supervised actor may restart after a panic, but a
+        // stopped actor never runs again, so its queue is abandoned.
         if std::mem::take(&mut self.has_failed) {
             self.results.report_lost();
             if !self.queue.target.connected() {
@@ -156,6 +162,7 @@ impl<T: Handled> Feed for HandlerFeed<T> {
         }
         self.window.flush(&self.queue.target);
 
+        // `unreported` has grown by each message that `fill_window` has taken from the queue.
         let newly_taken = self.unreported - unreported_before;
         let unfinished = self.taken.len() + self.window.in_flight();
         self.report_progress(newly_taken, unfinished);
@@ -220,6 +227,9 @@ impl<T: Handled> HandlerFeed<T> {
     }
 
     /// Moves messages from the queue into the window, and returns the reason why no further message can follow.
+    ///
+    /// Each iteration refills `taken` if it is empty. Otherwise it takes the first message from there, checks its
+    /// deadline if it has one, and sends it to the actor.
     fn fill_window(&mut self, max_arrival: u64) -> FeedStatus {
         let shared_slots = self.window.shared_slots();
 
@@ -240,6 +250,7 @@ impl<T: Handled> HandlerFeed<T> {
                 }
             };
 
+            // A request may start until its deadline, unless the admission sets an earlier time.
             let mut start_by = message.context.deadline;
             if let Some(deadline) = start_by
                 && admits_all_after.is_none_or(|threshold| deadline <= threshold)
@@ -278,7 +289,7 @@ impl<T: Handled> HandlerFeed<T> {
     }
 
     /// Makes room in this pass's batch for the next message in `taken`, by beginning the batch if necessary. If that
-    /// message must wait, returns the reason.
+    /// message must wait, returns the reason. Returns `None` if it may be forwarded, or if `taken` is empty.
     #[inline(always)]
     fn prepare_next_message(&mut self, max_arrival: u64) -> Option<FeedStatus> {
         let (message, _) = self.taken.front()?;

@@ -192,6 +192,7 @@ impl Handlers {
             Some(route) => (route.begin)(core, from, head, body),
             None => Err(Receipt::NoHandler),
         };
+        // `begin` also returns this receipt, if its handler has stopped.
         if matches!(started, Err(Receipt::NoHandler)) {
             core.counters.count_drop(DropReason::NoHandler);
         }

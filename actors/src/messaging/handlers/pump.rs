@@ -101,6 +101,7 @@ impl Pump {
 
         let core = self.core.clone();
         let relay = RelayGuard { wakeups: self.wakeups.clone() };
+        // The pump moves only once, so this second loop ends when all feeds have finished.
         let task = Box::pin(async move {
             unconstrained(poll_fn(|cx| self.poll(cx))).await;
         });
@@ -130,7 +131,8 @@ impl Pump {
         // A draining feed that takes part in this pass is listed again if it is still at its limit.
         self.draining.retain(|feed| self.woken.binary_search(&feed.id).is_err());
 
-        // With the number 0, every feed reveals its next message before any message is forwarded.
+        // The arrival numbers of the feeds' next messages are not known yet. Entering each feed with the number 0 makes
+        // it report its real number, as `FeedStatus::Later`, before any message is forwarded.
         self.by_arrival.extend(self.woken.drain(..).map(|id| Reverse((0, id))));
         let forwarded = self.forward_in_order(latest_arrival, cx);
 
@@ -163,6 +165,8 @@ impl Pump {
             }
             let Some(feed) = self.feeds.get_mut(&id) else { continue };
 
+            // This feed must not overtake the other feeds of this pass, nor a closed feed for its KIND that is still
+            // draining, which is called its predecessor.
             let others_arrival = self.by_arrival.peek().map_or(u64::MAX, |Reverse((arrival, _))| *arrival);
             let predecessors_arrival = next_arrival_of_predecessors(&self.draining, id, feed.as_ref());
             let max_arrival = others_arrival.min(predecessors_arrival).min(latest_arrival);
@@ -175,6 +179,7 @@ impl Pump {
                 FeedStatus::AtLimit { arrival, .. } if arrival > others_arrival => {
                     self.by_arrival.push(Reverse((arrival, id)));
                 }
+                // The feed leaves this pass, so the other feeds overtake it, unless the actor first needs a turn.
                 FeedStatus::AtLimit { arrival, has_forwarded } => {
                     if feed.is_closed() {
                         self.draining.push(DrainingFeed { id, kind: feed.kind(), arrival });

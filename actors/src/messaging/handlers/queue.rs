@@ -48,7 +48,7 @@ pub(super) trait MessageQueue: Send + Sync {
 
     /// Returns true if the queue is closed or at most half full. Otherwise, returns false and wakes `waker`
     /// once either condition holds.
-    fn is_half_free(&self, waker: &Waker) -> bool;
+    fn poll_half_free(&self, waker: &Waker) -> bool;
 
     /// Returns whether `count` additional messages can be queued without waiting. No wait is needed in any of
     /// these cases:
@@ -145,6 +145,7 @@ impl<T> QueueState<T> {
             return bytes_in_flight + queued_bytes;
         }
 
+        // Otherwise move them one by one. With nothing in flight, even an oversized message moves, or it never would.
         while taken.len() < max_count
             && let Some((_, len)) = self.items.front()
             && (bytes_in_flight == 0 || bytes_in_flight + len <= PAUSE_BYTES)
@@ -287,7 +288,8 @@ impl<T: Handled> HandlerQueue<T> {
         self.note_size(bytes_before, &state.items);
         let is_full = !state.items.has_room(1);
 
-        // Mark the feed under the lock, so that the mark is set when a concurrent call for another sender returns.
+        // Mark the feed as woken before the lock is released. A concurrent `push` finds `is_feed_waiting` cleared, and
+        // relies on the mark being set by the time it returns.
         let was_feed_waiting = std::mem::take(&mut state.is_feed_waiting);
         let pump_waker = if was_feed_waiting { self.feed_waker.mark() } else { None };
         drop(state);
@@ -354,7 +356,7 @@ impl<T: Handled> MessageQueue for HandlerQueue<T> {
         lock(&self.state).items.len()
     }
 
-    fn is_half_free(&self, waker: &Waker) -> bool {
+    fn poll_half_free(&self, waker: &Waker) -> bool {
         let mut state = lock(&self.state);
         let is_half_free = self.is_closed() || state.is_half_free();
         if !is_half_free {

@@ -106,8 +106,8 @@ impl RemoteTypes {
         schemas.insert(tagged_kind.into(), RemoteType { schema, last_comparison: None });
     }
 
-    /// Buffers a message until its schema is known. Returns `Ok(true)` if no other message is buffered under
-    /// `key`, and `Ok(false)` otherwise. If the buffer is full, returns the message as the error.
+    /// Buffers a message until its schema is known. Returns whether it is the first message under `key`, in which case
+    /// the caller must request the schema. If the buffer is full, returns the message as the error.
     pub(crate) fn hold(
         &self,
         key: &LookupKey,

@@ -62,7 +62,8 @@ impl<T: Handled> Results<T> {
         self.shedding.note_result();
     }
 
-    /// Ends a message that has left the window.
+    /// Ends a message that has left the window. Sends its result to the caller if it is a request, and keeps track of
+    /// a response that must wait.
     #[inline]
     pub(super) fn end(&mut self, request: MessageContext, result: Result<T::Result, MailboxError>) {
         let result = match result {
@@ -84,6 +85,7 @@ impl<T: Handled> Results<T> {
         }
     }
 
+    /// Counts a message without a result as expired or as lost.
     #[cold]
     fn fail(&mut self, request: MessageContext, error: MailboxError) {
         if error == MailboxError::Timeout {

@@ -98,6 +98,7 @@ impl<T: Handled> SharedSlots<T> {
                 continue;
             }
 
+            // Dropping the future cancels the request. That happens below, after the lock is released.
             if let Some(request) = &mut slot.request {
                 let future = std::mem::replace(&mut request.future, Box::pin(None));
                 cancelled_futures.push(future);
@@ -211,6 +212,7 @@ impl<T: Handled> Slot<T> {
             return Some(result);
         }
 
+        // A call or a cancelled request has its result in the state. Any other state is put back.
         match std::mem::replace(&mut self.state, SlotState::Free) {
             SlotState::Ended(result) => Some(result),
             unchanged => {

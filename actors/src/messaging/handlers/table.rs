@@ -139,6 +139,7 @@ impl Routes {
                 continue;
             }
             let Some(Accepted { arrival, nested }) = queue.accept(incoming.from, is_request) else {
+                // This node is leaving.
                 continue;
             };
 
@@ -170,7 +171,8 @@ pub(crate) struct FoundHandler<'a> {
 }
 
 impl FoundHandler<'_> {
-    /// Queues a message for the handler. Returns `None` if no running handler is registered.
+    /// Passes a message to its typed handler, unless their types are incompatible. An untyped message has no route, and
+    /// goes to all handlers of untyped messages. Returns `None` if no running handler is registered.
     pub(crate) fn deliver(&self, core: &Core, incoming: &mut IncomingMessage<'_>) -> Option<Receipt> {
         let routes = self.routes;
         let Some(route) = self.route.filter(|route| route.is_open()) else {
@@ -207,6 +209,7 @@ impl FoundHandler<'_> {
     pub(crate) fn deliver_next(&self, core: &Core, incoming: &mut IncomingMessage<'_>) -> Option<Receipt> {
         match self.route {
             Some(route) => Some((route.deliver)(route, core, incoming)),
+            // Untyped messages have no route, and no checks that could be skipped.
             None => self.deliver(core, incoming),
         }
     }
@@ -323,18 +326,18 @@ impl HandlerTable {
 
     /// Returns whether the senders of `name` may resume: each queue is at most half full, and the handler's gate, if it
     /// has one, is open. If this returns false, `waker` is woken when that may have changed.
-    pub(crate) fn is_half_free(&self, name: HandlerName<'static>, waker: &Waker) -> bool {
+    pub(crate) fn poll_may_resume(&self, name: HandlerName<'static>, waker: &Waker) -> bool {
         let routes = self.read();
         let gate = routes.find(name).and_then(|route| route.gate());
         let is_gate_open = gate.is_none_or(|gate| gate.poll_open(waker));
-        is_gate_open && routes.queues(name).all(|queue| queue.is_half_free(waker))
+        is_gate_open && routes.queues(name).all(|queue| queue.poll_half_free(waker))
     }
 
     /// Returns a number that changes while the handlers for `name` make progress. Only the handlers whose queues are
     /// more than half full count, because they keep the senders paused. `waker` is woken when such a queue has drained.
     pub(super) fn progress(&self, name: HandlerName<'static>, waker: &Waker) -> u64 {
         let routes = self.read();
-        let full_queues = routes.queues(name).filter(|queue| !queue.is_half_free(waker));
+        let full_queues = routes.queues(name).filter(|queue| !queue.poll_half_free(waker));
         full_queues.map(MessageQueue::progress).sum()
     }
 

@@ -75,6 +75,8 @@ struct UploadHandler<M: PeerMessage> {
 }
 
 impl<M: PeerMessage> UploadHandler<M> {
+    /// Sends an upload to the handler. Refuses it if the handler has stopped or has too many uploads, if the node is
+    /// leaving, or if the head cannot be decoded.
     fn begin(&self, core: &Arc<Core>, from: NodeId, head: &[u8], body: Body) -> StartedUpload {
         if !self.recipient.connected() {
             return Err(Receipt::NoHandler);
@@ -90,6 +92,8 @@ impl<M: PeerMessage> UploadHandler<M> {
             );
             return Err(Receipt::Busy);
         };
+
+        // A leaving node waits for the uploads to the application's handlers, and refuses new ones.
         let owner = self.owner;
         let leave_guard = match owner {
             HandlerOwner::Application => Some(AcceptedUpload::new(core, &from).ok_or(Receipt::Busy)?),

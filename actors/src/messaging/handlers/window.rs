@@ -91,7 +91,7 @@ impl<T: Handled> RequestWindow<T> {
         start_by: Option<Instant>,
         context: MessageContext,
     ) -> Option<EndedRequest<T>> {
-        // The lowest bit that is clear belongs to the first free slot.
+        // The lowest bit that is clear belongs to the first free slot. The caller ensures that there is one.
         let index = self.busy_bits.trailing_ones() as usize;
         let slot = slots.get_or_create(index)?;
         let deadline = context.deadline;
@@ -140,6 +140,7 @@ impl<T: Handled> RequestWindow<T> {
         &mut self,
         mut select: impl FnMut(&MessageContext, &Result<T::Result, MailboxError>) -> bool,
     ) -> Drain<'_, EndedRequest<T>> {
+        // Only the slots that are in use and have been woken can have a result.
         let mut woken_bits = self.woken.take_bits() & self.busy_bits;
         if woken_bits == 0 {
             return self.ended.drain(..);
