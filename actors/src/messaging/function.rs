@@ -78,6 +78,7 @@ where
     spawn_handler(Box::pin(async move {
         let _entry = entry;
         let mut slice = TimeSlice::begin();
+        // Panics are caught for each message, so that the handler continues with the next message.
         while let Some(work) = poll_fn(|cx| poll_message(&mut mailbox, cx)).await {
             match work {
                 Work::Message(message) => {

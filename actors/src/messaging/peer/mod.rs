@@ -209,6 +209,7 @@ impl Peer {
             Some(tagged_kind) if shared.both_have_version_4(&member) => tagged_kind,
             _ => kind,
         };
+        // A cast has the same size limit as any message in a gossip packet.
         let max_size = shared.max_broadcast.load(Relaxed);
         shared.datagrams.push(&target, wire_kind, bytes, max_size)
     }
@@ -515,7 +516,8 @@ impl Peer {
         link.send(&self.node.core, lane, outbound).map_err(|(error, _report)| error)
     }
 
-    /// Looks up the peer's link, and caches it if it is the first.
+    /// Looks up the peer's link. Only the first link is cached, so a handle whose link has been replaced looks up the
+    /// new link for each message.
     #[inline(never)]
     fn find_link(&self) -> Result<Arc<Link>, SendError> {
         let link = self.node.link_to(&self.id)?;

@@ -92,19 +92,19 @@ pub(super) trait AnyMailbox {
     /// message may be overtaken. Wakes the task when the result may have changed.
     ///
     /// This call also drives the mailbox: it polls the message that waits for capacity, and reads the next message.
-    fn next_number(&mut self, cx: &mut Context<'_>) -> Option<u64>;
+    fn poll_oldest_number(&mut self, cx: &mut Context<'_>) -> Option<u64>;
 
     /// Returns whether the oldest message waits for capacity in the send queue.
     fn is_waiting(&self) -> bool;
 
-    /// Passes the oldest message to the forwarder, unless its sender has abandoned it. Call `next_number` first.
+    /// Passes the oldest message to the forwarder, unless its sender has abandoned it. Call `poll_oldest_number` first.
     fn forward_next(&mut self);
 
     /// Drops the requests that expire while an earlier message waits. Reads only up to the first message that is
     /// younger than the timeout, so that the mailbox still fills up and applies backpressure.
     fn drop_expired(&mut self, cx: &mut Context<'_>);
 
-    /// Returns whether a message with at most this number is not queued yet. Call `next_number` first.
+    /// Returns whether a message with at most this number is not queued yet. Call `poll_oldest_number` first.
     fn has_message_up_to(&self, number: u64) -> bool;
 
     /// Drops the messages that are not queued yet, and returns how many there were.
@@ -159,7 +159,7 @@ impl<M: Message + 'static, F: Forwarder<M>> Mailbox<M, F> {
 }
 
 impl<M: Message + 'static, F: Forwarder<M>> AnyMailbox for Mailbox<M, F> {
-    fn next_number(&mut self, cx: &mut Context<'_>) -> Option<u64> {
+    fn poll_oldest_number(&mut self, cx: &mut Context<'_>) -> Option<u64> {
         // Take the future out, so that it is not polled again after a panic.
         if let Some(mut waiting) = self.waiting.take() {
             let polled = waiting.stamp.span.in_scope(|| waiting.future.as_mut().poll(cx));
@@ -196,7 +196,8 @@ impl<M: Message + 'static, F: Forwarder<M>> AnyMailbox for Mailbox<M, F> {
     fn drop_expired(&mut self, cx: &mut Context<'_>) {
         let Some(timeout) = self.forwarder.timeout() else { return };
         loop {
-            // Only the newest buffered message needs a check, because the next one is read only after it has expired.
+            // Each iteration checks the newest buffered message, and reads another if that one has expired. All older
+            // buffered messages have therefore been checked already.
             if let Some(newest) = self.buffered.back() {
                 let is_request = newest.reply.is_some();
                 if !self.poll_expired(newest.stamp.sent_at, timeout, cx) {

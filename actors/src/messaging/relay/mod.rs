@@ -208,6 +208,7 @@ impl Relay {
                 break;
             }
             let (_, mailbox) = &mut self.mailboxes[mailbox_index];
+            // The oldest message of all waits for capacity, and no other message may overtake it.
             if mailbox.is_waiting() {
                 return true;
             }
@@ -222,13 +223,14 @@ impl Relay {
     /// Polls a mailbox, and adds its oldest message to `oldest_messages`.
     fn note_oldest_message(&mut self, mailbox_index: usize, cx: &mut Context<'_>) {
         let (_, mailbox) = &mut self.mailboxes[mailbox_index];
-        if let Some(number) = mailbox.next_number(cx) {
+        if let Some(number) = mailbox.poll_oldest_number(cx) {
             self.oldest_messages.push(Reverse(OldestMessage { number, mailbox_index }));
         }
     }
 
     /// Completes the flushes whose messages are all in the send queue.
     fn complete_flushes(&mut self) {
+        // Removing a flush drops its sender, which completes it.
         self.flushes.retain(|flush| {
             self.mailboxes.iter().any(|(_, mailbox)| mailbox.has_message_up_to(flush.last_number))
         });

@@ -30,7 +30,8 @@ const MAX_PIECE_SIZE: usize = 64 * 1024;
 /// sender's ID, the recipient's ID and the message KIND.
 const MAX_PREFIX_LEN: usize = 1024;
 
-/// A quarter of [`IDLE_TIMEOUT`].
+/// The interval at which an empty frame tells the sender that this node is still there. It is a quarter of
+/// [`IDLE_TIMEOUT`], after which the sender gives up.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// An upload that has been passed to its handler.
@@ -90,7 +91,7 @@ pub(crate) async fn serve(
 }
 
 /// Reads the head message of an upload and starts its handler. If the upload is rejected,
-/// returns a receipt that states the reason.
+/// the inner error is a receipt that states the reason. The outer error is a failure of the connection.
 async fn accept(
     node: &Rc<MessagingLocal>,
     permit: &StreamPermit,
@@ -103,6 +104,7 @@ async fn accept(
     let PayloadAddress::Direct { from: sender, to: recipient } = address else {
         return Err(WireError::Kind.into());
     };
+    // This waits only if a test has injected a network fault.
     stream.await_member_faults(from, &sender).await?;
 
     let head = Head::decode(&frame[address_len..])?;
