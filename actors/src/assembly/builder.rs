@@ -663,8 +663,9 @@ impl ClusterBuilder {
         let plan = self.plan.with_faults();
 
         // The startup runs on the node's own thread, which is the application's arbiter or a new thread.
+        // `Process::start` lets a test suspend the node, and does nothing otherwise.
         let (reply, response) = oneshot::channel();
-        let thread = if let Some(arbiter) = self.arbiter {
+        let dedicated_thread = if let Some(arbiter) = self.arbiter {
             let startup = Process::start(start::start(plan, advertised, NodeThread::Arbiter));
             let is_spawned = arbiter.spawn(async move {
                 let result = startup.await;
@@ -680,9 +681,10 @@ impl ClusterBuilder {
             Some(thread)
         };
 
+        // Without a response, the thread has dropped the startup before it finished.
         let Ok(result) = response.await else { return Err(arbiter_stopped()) };
         let started = result?;
-        Ok(started.into_cluster(thread))
+        Ok(started.into_cluster(dedicated_thread))
     }
 
     /// Checks all settings, and returns the address to advertise.

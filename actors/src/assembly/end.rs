@@ -56,7 +56,7 @@ pub(crate) struct CloseGuard {
     node: Arc<HandleNode>,
     delegates: Rc<RefCell<DelegatesState>>,
     handlers: Rc<Handlers>,
-    /// Whether the reason why the node stopped has already been logged.
+    /// Whether [`run_until_end`] takes care of logging why the node stops. If not, the drop logs an error.
     is_reason_logged: bool,
 }
 
@@ -69,6 +69,7 @@ impl CloseGuard {
         Self { node, delegates, handlers, is_reason_logged: false }
     }
 
+    /// Closes the queues. A second call is harmless, so the drop calls this even after an orderly end.
     fn close(&self) {
         self.node.close();
         if let Ok(mut delegates) = self.delegates.try_borrow_mut() {
@@ -90,6 +91,7 @@ impl CloseGuard {
 
 impl Drop for CloseGuard {
     fn drop(&mut self) {
+        // The guard is dropped early if the arbiter exits. That is an error, unless the node was to stop anyway.
         let is_expected = self.is_reason_logged || self.take_stop_request();
         if !is_expected {
             tracing::error!(

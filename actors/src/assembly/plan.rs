@@ -158,7 +158,7 @@ impl StartPlan {
             ));
         }
 
-        // Measure both values in the form that they have on the wire.
+        // `own_words` converts both values to the form that they have on the wire, and `words_len` measures that form.
         let (tags, meta) = wire.own_words(Some(self.tags.clone()), Some(self.meta.clone()));
         let len = wire.words_len(&tags.unwrap_or_default(), &meta.unwrap_or_default());
         if len > MAX_META {
@@ -256,11 +256,13 @@ impl StartPlan {
         Ok(Some(file))
     }
 
-    /// Adds the tag `drain`, and removes it again if the tags are then invalid.
+    /// Adds the tag `drain`, and removes it again if the tags and metadata are then invalid.
     fn add_drain_tag(&mut self) -> Result<(), String> {
-        drain::set_tag(&mut self.tags, true);
+        let is_drained = true;
+        drain::set_tag(&mut self.tags, is_drained);
         if let Err(error) = self.check_metadata() {
-            drain::set_tag(&mut self.tags, false);
+            let is_drained = false;
+            drain::set_tag(&mut self.tags, is_drained);
             return Err(error.to_string());
         }
         Ok(())

@@ -99,7 +99,8 @@ pub(crate) async fn run_dedicated_thread(
     }
 }
 
-/// Starts a node on the current thread.
+/// Starts a node on the current thread. The helpers that borrow `plan` mutably move their parts out of it, so each part
+/// is available only once.
 pub(crate) async fn start(
     mut plan: StartPlan,
     advertised: Advertised,
@@ -117,16 +118,19 @@ pub(crate) async fn start(
     let faults = plan.network.faults();
     let endpoint = bind(&mut plan).await?;
 
+    // A simulation with a fixed seed gets a further generator, for values that are otherwise unpredictable.
     let mut rng = plan.rng()?;
     let simulation_rng = match plan.rng_seed {
         Some(_) => SimulationRng::new(plan.network_kind, &plan.name, &rng),
         None => None,
     };
+
     let started_at = now();
-    let addr = advertised_address(&advertised, canonical(endpoint.local_addr()));
+    let addr = complete_and_log_address(&advertised, canonical(endpoint.local_addr()));
 
     // Start the sources of seeds. Their threads exit if a later step fails.
     plan.seed_sources.retain(|source| !source.is_empty());
+    // An empty `MEMBERLIST_JOIN` is probably a mistake, unless the node is on loopback.
     let lacks_seeds = plan.expects_seeds && plan.seed_sources.is_empty() && !addr.ip().is_loopback();
     let sources = start_seed_sources(&mut plan, lacks_seeds)?;
 
@@ -138,8 +142,8 @@ pub(crate) async fn start(
     }
     let view = members.view();
 
-    // Callers on other threads use a separate generator, so that they do not disturb the node's random
-    // sequence.
+    // Callers on other threads, the searches and the rejoin file get generators of their own. They are derived from a
+    // clone, so that they do not disturb the node's random sequence.
     let mut shared_rng = Xoshiro256PlusPlus::seed_from_u64(rng.clone().random());
     let searches: Vec<SeedSearch> =
         sources.into_iter().map(|source| (source, Xoshiro256PlusPlus::from_rng(&mut shared_rng))).collect();
@@ -157,6 +161,7 @@ pub(crate) async fn start(
     let joining = create_joining(&plan, &shared, advertised, addr, lacks_seeds);
     let handle = create_handle(&mut plan, &joining, simulation_rng, &endpoint, thread);
 
+    // Pass the saved drain and the application's initial values to those contexts.
     if let Some(file) = drain_file {
         joining.drain.resume(file);
     }
@@ -193,8 +198,11 @@ pub(crate) async fn start(
         local.spawn_restarting("certificate", async move || tls.clone().watch().await);
     }
     spawn_seed_searches(&local, &joining, searches);
+
+    // Publish the first join state only now, because it depends on the sources that were just added.
     joining.attempts.publish(&shared, &shared.core.view());
 
+    // The last task waits for the node to stop, and then cleans up.
     let close_guard = CloseGuard::new(handle.clone(), delegates, handlers);
     supervisor.spawn("keeper", run_until_end(close_guard, local, snapshot_writer, supervisor.clone()));
     Ok(StartedNode { handle, actor, stops_on_drop: true })
@@ -235,9 +243,9 @@ async fn bind(plan: &mut StartPlan) -> Result<Arc<dyn Endpoint>, StartError> {
     plan.network.bind(addr).await.map_err(|error| StartError::Bind(addr, error))
 }
 
-/// Returns the address that this node advertises to peers. Logs how the address was chosen, and warns if
-/// peers are unlikely to reach it.
-fn advertised_address(advertised: &Advertised, bound: SocketAddr) -> SocketAddr {
+/// Returns the address that this node advertises to peers, with the bound port in place of port 0. Logs how the address
+/// was chosen, and warns if peers are unlikely to reach it.
+fn complete_and_log_address(advertised: &Advertised, bound: SocketAddr) -> SocketAddr {
     let mut addr = advertised.addr;
     if addr.port() == 0 {
         addr.set_port(bound.port());
@@ -285,7 +293,7 @@ fn local_member(
     let incarnation = restored.map_or(1, |restored| restored.incarnation);
     let mut member = Member::new(id, addr, incarnation, started_at);
 
-    // Store the tags and the metadata in the form that peers will see.
+    // `own_words` converts the tags and the metadata to the form that peers will see.
     let tags = std::mem::take(&mut plan.tags);
     let meta = std::mem::take(&mut plan.meta);
     let (tags, meta) = wire.own_words(Some(tags), Some(meta));
@@ -349,7 +357,8 @@ fn create_core(plan: &mut StartPlan, view: View, shared_rng: Xoshiro256PlusPlus)
     Ok(core)
 }
 
-/// Creates the context for joins. `addr` is the advertised address with its final port.
+/// Creates the context for joins, and tells it how the node is to find its cluster. `addr` is the advertised address
+/// with its final port.
 fn create_joining(
     plan: &StartPlan,
     shared: &Arc<NodeShared>,
@@ -357,7 +366,7 @@ fn create_joining(
     addr: SocketAddr,
     lacks_seeds: bool,
 ) -> Arc<JoiningNode> {
-    // If the operating system chose this node's port, seeds are unlikely to listen on the same port.
+    // A seed without a port is assumed to use this node's port, unless the operating system has chosen that port.
     let is_port_automatic = plan.bind.port() == 0 && advertised.addr.port() == 0;
     let seed_port = if is_port_automatic { DEFAULT_PORT } else { addr.port() };
     let network = &plan.network;

@@ -48,8 +48,8 @@ pub(super) struct ActorStates {
     pub(super) previous_instance: Option<u64>,
 }
 
-/// Starts the node's actors under a supervisor. The start order matters: the supervisor restarts the actors
-/// in that order, and stops them in reverse order.
+/// Starts the supervisor, with its watchdog and the task that summarizes the log, and then the node's actors. The start
+/// order matters: the supervisor restarts the actors in that order, and stops them in reverse order.
 pub(super) fn start_actors(
     states: ActorStates,
     registrations: Vec<Registration>,
@@ -58,7 +58,8 @@ pub(super) fn start_actors(
 ) -> (Supervisor, Addr<Node>) {
     let ActorStates { handle, node, membership, delegates, previous_instance } = states;
     let queue = Rc::new(RefCell::new(QueueState::new(&node.local, started_at)));
-    let (stream_packets, received_packets) = ReceivedPackets::new();
+    // This channel passes the packets that arrive over TCP from their streams to the `Transport` actor.
+    let (packet_sender, received_packets) = ReceivedPackets::new();
     let transport = Rc::new(RefCell::new(TransportState::new(&node.local, received_packets)));
 
     let heartbeat = if has_watchdog {
@@ -75,14 +76,8 @@ pub(super) fn start_actors(
     supervise_actor(&supervisor, STATE, &node, membership, NodeState::new);
     supervise_actor(&supervisor, QUEUE, &node, queue, BroadcastQueue::new);
 
-    // Register the builder's handlers before anything is read from the network. The `Delegates` actor starts later, so
-    // a temporary instance adds them to its state.
-    let temporary_delegates = Delegates::new(node.clone(), delegates.clone());
-    for registration in registrations {
-        let number = node.core.next_id();
-        let message = registration.into_message(&node.shared, number);
-        temporary_delegates.register(message);
-    }
+    // The builder's handlers must be registered before `Transport` reads anything from the network.
+    register_before_start(&node, &delegates, registrations);
 
     supervise_actor(&supervisor, DETECTOR, &node, Rc::default(), FailureDetector::new);
 
@@ -92,16 +87,32 @@ pub(super) fn start_actors(
         former_instances.note(instance, started_at);
     }
     let peer_links = LinkNode::new(node.local_messaging.clone(), handle.inbounds.clone());
-    let transport_node = TransportNode::new(node.clone(), peer_links, former_instances, stream_packets);
+    let transport_node = TransportNode::new(node.clone(), peer_links, former_instances, packet_sender);
     supervise_actor(&supervisor, TRANSPORT, &Rc::new(transport_node), transport, Transport::new);
     supervise_actor(&supervisor, DELEGATES, &node, delegates, Delegates::new);
 
+    // The handle keeps the address until the first shared map is opened.
     let replicator = supervise_replicator(&supervisor, &node, &handle);
     *lock(&handle.replicator) = Some(replicator);
 
     let node_actor =
         supervisor.supervise(NODE, LARGE_MAILBOX_CAPACITY, move || Node { node: handle.clone() });
     (supervisor, node_actor)
+}
+
+/// Adds the registrations to the state of the `Delegates` actor. That actor is not running yet, so a temporary instance
+/// does the work.
+fn register_before_start(
+    node: &Rc<MembershipNode>,
+    state: &Rc<RefCell<DelegatesState>>,
+    registrations: Vec<Registration>,
+) {
+    let temporary_delegates = Delegates::new(node.clone(), state.clone());
+    for registration in registrations {
+        let number = node.core.next_id();
+        let message = registration.into_message(&node.shared, number);
+        temporary_delegates.register(message);
+    }
 }
 
 /// Starts one of the five membership actors. Each restart calls `new_actor` with the same context and state.
