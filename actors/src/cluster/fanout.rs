@@ -115,6 +115,8 @@ impl Peer {
     ) -> impl Future<Output = Result<M::Result, AskError>> + Send + use<M> {
         let mut view = self.node.core.view.follow();
         let name = self.id().shared_name().clone();
+
+        // `request` queues the message during this call. The returned future only waits for the response.
         let is_reachable = !view.borrow().is_unreachable(&name);
         let response = if is_reachable { Some(self.request::<M>(encoded, within)) } else { None };
 

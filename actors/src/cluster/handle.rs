@@ -167,14 +167,15 @@ impl HandleNode {
         }
     }
 
-    /// Begins the shutdown, and returns `None`. If the shutdown has begun before, keeps and returns that start.
+    /// Begins the shutdown, unless it has begun before. Like `HashMap::insert`, returns the value from an earlier call,
+    /// so `None` means that this call has begun the shutdown. That earlier value is never replaced.
     pub(super) fn begin_shutdown(&self) -> Option<ShutdownStart> {
-        let start = self.losses_until_now();
+        let new_start = self.losses_until_now();
         let mut earlier_start = None;
         self.life.modify(|life| {
             earlier_start = life.shutdown;
             if earlier_start.is_none() {
-                life.shutdown = Some(start);
+                life.shutdown = Some(new_start);
             }
             life.advance(Phase::Draining);
         });

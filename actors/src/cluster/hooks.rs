@@ -170,7 +170,7 @@ impl Cluster {
         let label = SpanLabel::child(M::KIND, None);
         let forward = move |message, _size| {
             call(message);
-            // Report that the receivers keep up.
+            // The result tells whether the receivers keep up. There is no queue that could fall behind.
             true
         };
         let registration = Registration::in_place(number, label, None, Box::new(forward));

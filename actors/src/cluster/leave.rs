@@ -62,13 +62,14 @@ impl HandleNode {
         self.notify_before_leave(time_before_leave(within)).await;
 
         // Accepted work may still send requests and write to shared maps, so it precedes the other steps.
-        // New messages, and later also writes, are refused until the guards are dropped at the end of this function.
+        // New messages are refused until the guard is dropped at the end of this function.
         let _messages_refused = self.core.intake.refuse();
         let reserved_time = half_of_time_until(deadline).min(MAX_RESERVED_TIME);
         let work_deadline = deadline - reserved_time;
         self.finish_work(work_deadline).await;
-        let unforwarded = self.flush_recipients(work_deadline).await;
+        let unforwarded_count = self.flush_recipients(work_deadline).await;
 
+        // Hand the shared maps to the peers. From now on, writes to them are refused too.
         let (_writes_refused, lost_maps) = self.replicas.hand_over(half_of_time_until(deadline)).await;
 
         // A node without peers has nobody to notify, so its leave counts as announced even without recipients.
@@ -76,7 +77,7 @@ impl HandleNode {
         let is_alone = view.alive().all(|member| member.id == view.local().id);
 
         let delivery_deadline = after(half_of_time_until(deadline));
-        let (drained, undelivered) = self.deliver_outgoing(delivery_deadline).await;
+        let (delivered_count, undelivered_count) = self.deliver_outgoing(delivery_deadline).await;
         let unfinished_uploads = self.report_unfinished_uploads();
 
         let recipient_count = self.announce_leave(deadline).await;
@@ -84,11 +85,12 @@ impl HandleNode {
 
         // The counters cover the node's whole life, so subtract the baseline.
         let states = self.core.counters.keyed.state_counts();
-        let unhandled = self.report_unhandled() + self.core.intake.lost() - baseline.lost_messages;
+        let unfinished_messages = self.report_unhandled();
+        let unhandled = unfinished_messages + self.core.intake.lost() - baseline.lost_messages;
         let lost_states = self.report_lost_states(states, baseline.states.lost, &lost_maps);
         LeaveReport {
-            drained,
-            discarded: undelivered + unforwarded + unfinished_uploads,
+            drained: delivered_count,
+            discarded: undelivered_count + unforwarded_count + unfinished_uploads,
             unhandled,
             lost_states,
             uncertain_states: states.uncertain - baseline.states.uncertain,
@@ -148,6 +150,7 @@ impl HandleNode {
     }
 
     async fn deliver_responses(&self, deadline: Instant) {
+        // The returned function tells whether any caller has yet to confirm a response.
         let mut has_pending_responses = self.inbounds.watch_responses(&self.core);
         wait_while(deadline, &mut has_pending_responses).await;
         if has_pending_responses() {
@@ -170,15 +173,16 @@ impl HandleNode {
         tokio::join!(broadcasts, shared_states);
     }
 
-    /// Tells the peers that this node has left. Returns the number of recipients of the leave message, or `None` if
-    /// the message could not be sent.
+    /// Tells the peers that this node has left, and waits briefly for them to disconnect. Returns the number of
+    /// recipients of the leave message, or `None` if the message could not be sent.
     async fn announce_leave(&self, deadline: Instant) -> Option<usize> {
         let sent = timeout_at(deadline.into(), self.send_leave_message()).await;
         let recipient_count = sent.unwrap_or(None);
 
         // The leave message is a datagram. If UDP may be blocked, also send it over streams to a few members, which
         // gossip it.
-        if self.core.counters.udp_lost.load(Relaxed) > 0 {
+        let may_lack_udp = self.core.counters.udp_lost.load(Relaxed) > 0;
+        if may_lack_udp {
             let _ = timeout_at(deadline.into(), push_pull_before_leave(&self.shared)).await;
         }
 
@@ -230,6 +234,7 @@ impl HandleNode {
 
         let keyed_states = lost - lost_before + held;
         let has_losses = keyed_states > 0 || !lost_maps.is_empty();
+        // A replica that stops without ever having had a peer logs all of its losses in this one line.
         if self.core.waits.stops_alone.load(Relaxed) && has_losses {
             tracing::warn!(%node, keyed_states, shared_values = ?lost_maps, "state without a file ends with the only replica");
         }
@@ -246,6 +251,7 @@ async fn command<T: Item, R>(inbox: &Inbox<T>, build: impl Fn(Reply<R>) -> T) ->
     for _ in 0..MAX_ATTEMPTS {
         let (reply, response) = oneshot::channel();
         inbox.command(build(reply)).ok()?;
+        // An actor that panics drops the reply channel.
         if let Ok(response) = response.await {
             return Some(response);
         }

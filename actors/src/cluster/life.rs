@@ -44,6 +44,8 @@ impl Phase {
 }
 
 /// The replica's current phase, and the details of its startup and shutdown.
+///
+/// The startup is tracked separately from `phase`, because it can make progress while a leave hides it.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Life {
     pub(crate) phase: Phase,
@@ -79,10 +81,10 @@ impl Life {
 impl Latest<Life> {
     /// Enters `phase`, unless the replica is already past it.
     pub(crate) fn advance(&self, phase: Phase) {
-        // Every readiness probe calls this method, and `modify` would wake all tasks that wait for a change.
-        // `startup` never passes `Serving`, so this shortcut applies only to the phases of the startup.
-        let is_reached = self.borrow().startup >= phase;
-        if !is_reached {
+        // Skip `modify` for a completed phase of the startup. Every readiness probe requests such a phase, and would
+        // otherwise wake all tasks that wait for a change.
+        let is_completed_startup_phase = phase <= self.borrow().startup;
+        if !is_completed_startup_phase {
             self.modify(|life| life.advance(phase));
         }
     }
@@ -93,6 +95,7 @@ impl Latest<Life> {
             life.leave_count += 1;
             match &mut life.phase {
                 Phase::Leaving { calls } => *calls += 1,
+                // This has no effect during a shutdown, whose phases come later.
                 _ => life.advance(Phase::Leaving { calls: 1 }),
             }
         });

@@ -102,13 +102,15 @@ fn report_dead_members(gauges: &mut MemberGauges, view: &View) {
     let all_series = dead.chunk_by(|later, earlier| {
         later.since.saturating_duration_since(earlier.since) <= CORRELATION_INTERVAL
     });
-    let mut capacity = MAX_REPORTED_NAMES;
+
+    // A series is classified by its full length, even if only a part of it can be listed.
+    let mut names_left = MAX_REPORTED_NAMES;
     for series in all_series {
         let state = if series.len() < MIN_CORRELATED_DEATHS { "dead" } else { "dead_together" };
-        for member in series.iter().take(capacity) {
+        for member in series.iter().take(names_left) {
             raise(gauges, state, member.id.shared_name());
         }
-        capacity = capacity.saturating_sub(series.len());
+        names_left = names_left.saturating_sub(series.len());
     }
 }
 
@@ -123,8 +125,8 @@ fn report_refused_peer(gauges: &mut MemberGauges, view: &View, peer: &Subject, i
         return;
     }
 
-    // A peer at the member's address is the rightful owner of its name. The conflict is then that the peer knows a
-    // second node under this node's name.
+    // Either name can be the duplicate. A peer at another address has copied the member's name. A peer at the member's
+    // address is the member itself, and was refused because it knows a second node under this node's name.
     let is_at_member_address = matches!(peer, Subject::Node(_, addr) if *addr == member.addr);
     let duplicated_id = if is_at_member_address { &view.local().id } else { &member.id };
     raise(gauges, "duplicate_name", duplicated_id.shared_name());
@@ -144,6 +146,7 @@ fn set(gauges: &mut MemberGauges, state: &'static str, name: &Name, is_active: b
 fn is_cut_off(health: &JoinHealth) -> bool {
     match health {
         JoinHealth::Healthy | JoinHealth::Starting | JoinHealth::Left => false,
+        // The *odd side* is the one whose settings are probably wrong.
         JoinHealth::Mismatch { odd_side, .. } => *odd_side != OddSide::Other,
         _ => true,
     }

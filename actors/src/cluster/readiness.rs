@@ -59,6 +59,7 @@ pub fn readiness(cluster: &Cluster, awaits_startup: bool) -> Readiness {
     }
 
     let checks = &cluster.node().checks;
+    // `run` returns the descriptions of the checks that have not passed yet.
     let mut awaited = checks.run(CheckStage::BeforeWork);
     if awaits_startup && phase == Phase::Starting {
         awaited.push(STARTUP.to_owned());
@@ -123,14 +124,17 @@ pub fn eligibility(cluster: &Cluster) -> Eligibility {
     eligibility
 }
 
-/// Returns the same as [`eligibility`], but a `GracefulShutdown` can still begin a startup afterwards.
+/// Returns the same as [`eligibility`], and also starts to poll the pending checks. It does not end the startup, so a
+/// `GracefulShutdown` can still begin one afterwards.
 pub fn peek_eligibility(cluster: &Cluster) -> Eligibility {
     let life = *cluster.node().life.borrow();
 
-    // The order matters: a replica that was never ready must not become more eligible when its shutdown begins.
+    // `Stopping` ranks above `Joining` and `Starting`, so it is checked after them. A replica that was never ready must
+    // not become more eligible when its shutdown begins.
     if !cluster.join_state().is_ready() {
         Eligibility::Joining
     } else if cluster.node().checks.are_blocking_work() {
+        // The application may have no probe that would run the checks.
         start_polling(cluster);
         Eligibility::Starting
     } else if life.startup == Phase::Starting {
@@ -163,6 +167,8 @@ fn start_polling(cluster: &Cluster) {
     if was_polling {
         return;
     }
+
+    // Dropping the poller clears the flag, even if the poller fails to start.
     let poller = Poller { cluster: cluster.downgrade(), is_polling: is_polling.clone() };
 
     // In a test with a paused clock, the poller runs on the node's thread, because another thread would not share that

@@ -91,6 +91,7 @@ impl Registration {
         }
     }
 
+    /// Builds the message that completes the registration. Some subscriptions begin to queue events immediately.
     pub(crate) fn into_message(self, shared: &Arc<NodeShared>, number: u64) -> ToDelegates {
         (self.build_message)(shared, number)
     }
@@ -130,6 +131,9 @@ impl Registration {
 }
 
 /// Subscriptions to events. Each has a queue, and a task called a pump that forwards the queue's events to the actor.
+///
+/// The `Delegates` actor publishes the member events, so it gets their queue. Any other queue is added to its publisher
+/// when the message is built, and the message only asks `Delegates` to run the pump.
 impl Registration {
     pub(crate) fn events(actor: Recipient<MemberEvent>, replay: Replay) -> Self {
         Self::new("member events", actor.clone(), move |shared, number| {
@@ -156,7 +160,8 @@ impl Registration {
             let core = &shared.core;
             let queue =
                 SubscriberQueue::new(core.config.subscriber_queue_depth, usize::MAX, Overflow::Refuse);
-            core.link_events.add(number, queue.clone(), None);
+            let event_if_already_stopped = None;
+            core.link_events.add(number, queue.clone(), event_if_already_stopped);
             let pump = pump::pump(queue, actor, core.clone());
             ToDelegates::Run(Box::pin(pump))
         })
@@ -167,7 +172,8 @@ impl Registration {
             let core = &shared.core;
             let queue =
                 SubscriberQueue::new(core.config.subscriber_queue_depth, MAX_QUEUED_BYTES, Overflow::Refuse);
-            core.pings.add(number, queue.clone(), None);
+            let event_if_already_stopped = None;
+            core.pings.add(number, queue.clone(), event_if_already_stopped);
             let pump = pump::pump(queue, actor, core.clone());
             ToDelegates::Run(Box::pin(pump))
         })
@@ -291,6 +297,8 @@ impl Registration {
     /// If `state_type` is set, a peer's state is checked against this type before it is merged.
     pub(crate) fn share_as<S: SharedState>(actor: Addr<S>, state_type: Option<MessageType>) -> Self {
         const { assert!(!S::KEY.is_empty() && S::KEY.len() <= MAX_KEY, "KEY must be 1 to 255 bytes long") };
+
+        // The same actor exports its own state, and merges the states of peers.
         let exporter = actor.clone().recipient();
         let merger = actor.recipient();
 

@@ -56,7 +56,8 @@ impl HandleNode {
     }
 
     pub(crate) async fn join(self: &Arc<Self>, seeds: Vec<String>) -> Result<Joined, JoinError> {
-        // If a join and a leave overlap, the later call wins.
+        // If a join and a leave overlap, the later call wins. So wait for the earlier leaves, and fail if a further
+        // leave or a shutdown begins during that wait.
         let is_latest_call = self.life.wait_for_leaves().await;
         if !is_latest_call {
             return Err(JoinError::Left);
@@ -74,6 +75,7 @@ impl HandleNode {
     pub(crate) async fn ready(self: &Arc<Self>, until: Condition, within: Duration) -> Result<bool, Stopped> {
         let wait = join::wait_until(self.joining.clone(), until, within);
         let is_satisfied = self.run_on_node_thread(wait).await?;
+        // A condition that panics counts as not satisfied.
         Ok(is_satisfied.unwrap_or(false))
     }
 
@@ -92,6 +94,8 @@ impl HandleNode {
     fn encoded_len_after_update(&self, tags: Option<Tags>, meta: Option<Bytes>) -> usize {
         let local = self.core.view().local().clone();
         let wire = self.core.config.wire;
+
+        // `own_words` converts the new values to their form on the wire. It returns `None` for a value that stays.
         let (new_tags, new_meta) = wire.own_words(tags, meta);
         let tags = new_tags.as_ref().unwrap_or(&local.tags);
         let meta = new_meta.as_ref().unwrap_or(&local.meta);

@@ -63,13 +63,14 @@ impl Cluster {
             return Err(ShareError::UnorderedKey(std::any::type_name::<K>()));
         }
 
-        // The check belongs to this call, so calls with and without it can open the same map.
+        // Remove the readiness check from the options, because all calls that open one map must have equal options.
         let has_check = std::mem::take(&mut options.has_readiness_check);
         let open = self.open_map(name, Some(options));
         if !has_check {
             return open.await;
         }
 
+        // Keep the replica unready until the map is open and synced.
         let description = format!("the shared value {name:?}");
         let build_check = |map: &SharedMap<K, V>| {
             let replica = map.replica().clone();
@@ -224,6 +225,9 @@ fn replicator_registrations(replicator: Addr<Replicator>) -> [Registration; 14] 
         Registration::share(replicator),
     ]
 }
+
+// `Registration::variant` takes a function of the sender. That function returns the conversion of a message into a
+// `PeerCall`, or `None` to refuse the sender.
 
 fn without_sender<M: PeerMessage>(actor: &Recipient<PeerCall>, variant: fn(M) -> PeerCall) -> Registration {
     Registration::variant(actor.clone(), move |_sender| Some(variant))

@@ -222,6 +222,7 @@ impl<T: SharedValue> Shared<T> {
             return Ok(());
         };
 
+        // Everything that can fail precedes the merge, so that an error leaves the value unchanged.
         let message = Change(change);
         let encoded = peer_message::encode(&message)?;
         let actor = actor.upgrade().ok_or(SendError::Stopped)?;
@@ -262,7 +263,7 @@ impl<T: SharedValue> Shared<T> {
             return Ok(());
         }
 
-        let current_len = if estimate.is_exact { estimate.bytes } else { self.encode()?.len() };
+        let current_len = if estimate.is_exact { estimate.bytes } else { self.encode_and_measure()?.len() };
         let merged_len = current_len.saturating_add(change_len);
         if merged_len > max_len {
             return Err(ShareError::TooLarge { len: merged_len, max: max_len });
@@ -278,6 +279,7 @@ impl<T: SharedValue> Shared<T> {
         *size = SizeEstimate { bytes: size.bytes.saturating_add(encoded_len), is_exact: false };
     }
 
+    /// Queues a change, and wakes the actor unless a broadcast is already scheduled.
     fn queue_for_broadcast(&self, change: Bytes, actor: &Addr<SharedValueActor<T>>) {
         let mut unsent = lock(&self.state.unsent);
         unsent.total_len += change.len();
@@ -291,7 +293,7 @@ impl<T: SharedValue> Shared<T> {
     }
 
     /// Encodes the whole value, and records its exact size.
-    fn encode(&self) -> Result<Bytes, SendError> {
+    fn encode_and_measure(&self) -> Result<Bytes, SendError> {
         let value = ignore_poison(self.state.value.read());
         let mut bytes = Vec::new();
         native::encode_payload(&*value, &mut bytes).map_err(SendError::Encode)?;
@@ -303,7 +305,8 @@ impl<T: SharedValue> Shared<T> {
     /// actor's two registrations: one for push/pull, and one for broadcast changes. Replication starts once
     /// both are registered with the node.
     pub(crate) fn attach(&self, node: Arc<HandleNode>) -> Result<[Registration; 2], ShareError> {
-        let encoded = self.encode()?;
+        let encoded = self.encode_and_measure()?;
+        // Peers must be able to decode the value.
         readable::check::<Change<T>>(&encoded).map_err(SendError::Encode)?;
         let max_len = node.shared.max_share(T::KEY);
         if encoded.len() > max_len {
@@ -316,15 +319,18 @@ impl<T: SharedValue> Shared<T> {
         if is_attached {
             return Err(ShareError::Taken);
         }
+        // The insertion also reserves the key for this value.
         let is_new_key = lock(&node.shared_values).insert(T::KEY);
         if !is_new_key {
             return Err(ShareError::Taken);
         }
 
+        // The mailbox is created here, because the address is needed before the actor runs on its thread.
         let (sender, mailbox) = channel::channel(UNBOUNDED_MAILBOX);
         let address = Addr::new(sender);
         let actor = SharedValueActor { shared: self.clone(), node: node.clone() };
         start_actor(actor, mailbox, &node)?;
+
         // The value may have been attached before, to a node that has stopped with a broadcast still scheduled.
         *lock(&self.state.unsent) = UnsentChanges::default();
         *attachment = Some((node, address.downgrade()));
@@ -481,7 +487,7 @@ impl<T: SharedValue> SharedState for SharedValueActor<T> {
 impl<T: SharedValue> Handler<Export> for SharedValueActor<T> {
     type Result = MessageResult<Export>;
     fn handle(&mut self, _: Export, _: &mut Context<Self>) -> Self::Result {
-        match catch(|| self.shared.encode()) {
+        match catch(|| self.shared.encode_and_measure()) {
             Ok(Ok(encoded)) => MessageResult(encoded),
             // The encoding has failed or panicked.
             _ => MessageResult(Bytes::new()),

@@ -105,11 +105,14 @@ impl<'a> Search<'a> {
         1 + other_members(&self.node.core).len()
     }
 
-    /// Queries the peers that are not done, and stores the reported members in the node.
+    /// Queries the peers that are not done. Also stores the reported members in the node, so that an operator can force
+    /// them to leave.
     async fn query_peers(&mut self, deadline: Instant) {
         let node = self.node;
         let mut peers = oldest_peers(&node.core);
         peers.retain(|peer| !self.done.contains(&peer.id));
+
+        // Forget the previous round, except for the reports of the peers that are asked again.
         self.reported.retain(|id, _| peers.iter().any(|peer| peer.id == *id));
         self.unresponsive.clear();
 
@@ -150,6 +153,8 @@ impl<'a> Search<'a> {
     fn unknown_dead_members(&self) -> BTreeMap<NodeId, String> {
         let view = self.node.core.view.borrow().clone();
         let mut reasons = BTreeMap::new();
+
+        // The *missing* members are those that this node knew before its restart.
         for member in absent::missing(self.node, &view) {
             if member.state == MemberState::Dead {
                 reasons.insert(member.id.clone(), "not seen since this node restarted".into());

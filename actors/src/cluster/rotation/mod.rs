@@ -135,6 +135,7 @@ pub(crate) async fn rotate(
         }
         let is_first_step = index == 0;
         if is_first_step {
+            // The first step removes nothing, so this is the last chance to stop for a dead member.
             dead_search.after_first_step(report.step, deadline).await?;
         }
     }
@@ -156,7 +157,7 @@ struct Step<'a> {
     deadline: Instant,
     /// Until the step ends, `acknowledged` counts only the other members.
     report: Rollout,
-    /// The members that have applied the command.
+    /// The members that have confirmed the command. The verification empties this set, and fills it again.
     applied: SortedSet<NodeId>,
     /// Whether the step is in its verification pass, which queries every member's status again.
     /// This pass is needed because a member may have restarted since it applied the step's command.
@@ -190,6 +191,7 @@ impl<'a> Step<'a> {
         matches!(self.command, RotationCommand::Keep(_) | RotationCommand::HearOnly(_))
     }
 
+    /// Applies the command on all nodes. If it fails on this node first, no peer is asked.
     async fn run(mut self) -> Rollout {
         let node = self.node;
         let local_id = node.core.view.borrow().local().id.clone();
@@ -217,13 +219,9 @@ impl<'a> Step<'a> {
             self.report.members = members.len() + 1;
             self.report.acknowledged = members.len() - remaining.len();
 
-            // If all members have completed the current stage, begin the next one.
             if remaining.is_empty() {
-                if !self.is_verifying {
-                    self.begin_verification();
-                } else if self.is_removal() && !self.has_waited_for_gossip {
-                    self.wait_for_gossip().await;
-                } else {
+                let has_next_stage = self.begin_next_stage().await;
+                if !has_next_stage {
                     return self.finish(local_id).await;
                 }
                 continue;
@@ -248,6 +246,20 @@ impl<'a> Step<'a> {
         }
     }
 
+    /// Moves on after all members have completed the current stage. Returns false if that stage was the last one.
+    async fn begin_next_stage(&mut self) -> bool {
+        if !self.is_verifying {
+            self.begin_verification();
+            return true;
+        }
+        if self.is_removal() && !self.has_waited_for_gossip {
+            self.wait_for_gossip().await;
+            return true;
+        }
+        false
+    }
+
+    /// Forgets all responses, so that every member is asked again.
     fn begin_verification(&mut self) {
         self.is_verifying = true;
         self.applied.clear();
@@ -285,6 +297,7 @@ impl<'a> Step<'a> {
 
     fn handle_response(&mut self, members: &[Arc<Member>], id: NodeId, response: Answer<RotationStatus>) {
         match response {
+            // The member's status shows that the command has taken effect.
             Ok(status) if status.follows(self.command) => {
                 self.report.failed.remove(&id);
                 self.applied.insert(id);
@@ -302,6 +315,7 @@ impl<'a> Step<'a> {
         }
     }
 
+    /// Records why a member has failed, and arranges that it gets the command again. This ends a verification.
     fn record_failure(&mut self, id: NodeId, reason: String) {
         if self.is_verifying {
             // Return to the first stage. The member has failed only the status check, so it gets the command without a
@@ -313,7 +327,8 @@ impl<'a> Step<'a> {
         self.report.failed.insert(id, reason);
     }
 
-    /// Completes the step after all other members have applied its command, and returns the report.
+    /// Completes the step after all other members have applied its command, and returns the report. A removal is
+    /// applied on this node only now.
     async fn finish(mut self, local_id: NodeId) -> Rollout {
         self.report.failed.clear();
         if self.is_removal() {

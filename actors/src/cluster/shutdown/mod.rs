@@ -296,6 +296,7 @@ impl GracefulShutdown {
     ) -> Result<LeaveReport, ShutdownError> {
         readiness::begin_serving(&self.cluster);
         self.finish_startup();
+
         let _running = self.enter(Run::InProgress);
         self.publish_deadline();
         self.serve_and_leave(server.into_future()).await
@@ -334,7 +335,8 @@ fn has_begun(cluster: &Cluster) -> bool {
     cluster.node().life.borrow().shutdown.is_some()
 }
 
-/// Begins the shutdown if necessary, and returns the time at which it began.
+/// Begins the shutdown of the node and of its shared maps, and returns the time at which it began. A further call only
+/// returns that time.
 fn begin(cluster: &Cluster) -> Instant {
     let node = cluster.node();
     node.replicas.begin_shutdown();

@@ -45,10 +45,12 @@ impl GracefulShutdown {
                 let _ = result_sender.send(Err(error));
             }
         })?;
+
+        // Block until the handlers are installed, so that no later signal is missed.
         let listen_result = result_receiver.recv().map_err(io::Error::other)?;
         listen_result?;
 
-        // This shutdown follows the signals from now on.
+        // This shutdown follows the signals from now on, so the thread of an abandoned shutdown may exit.
         *lock(&ABANDONED) = None;
         Ok(Self { signal_thread: Some(Arc::new(keep_running)), ..self })
     }
@@ -114,11 +116,13 @@ impl SignalThread {
     /// Returns whether a signal begins the shutdown, rather than asking to shorten it.
     fn is_first_signal(&self, cluster: &Cluster) -> bool {
         match self.kind {
-            // Another listener may just have begun the shutdown because of the same signal.
+            // A shutdown that has only just begun does not count, because another listener may have begun it for the
+            // same signal.
             Kind::WithDrain => {
                 let shutdown_start = cluster.node().life.borrow().shutdown;
                 shutdown_start.is_none_or(|start| now() < start.began_at + DUPLICATE_WINDOW)
             }
+            // Here, only an earlier request to this same shutdown counts.
             Kind::WithoutDrain => !self.controls.borrow().was_asked_to_stop,
         }
     }

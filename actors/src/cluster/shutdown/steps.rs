@@ -45,11 +45,12 @@ impl GracefulShutdown {
         &self,
         server: impl Future<Output = io::Result<()>>,
     ) -> Result<LeaveReport, ShutdownError> {
-        // If the server stops the actix system, that stop is deferred until the node has left.
+        // If the server stops the actix system, `serve` stores a guard here that defers the stop until it is dropped.
         let mut system_stop = None;
         let server_result = self.serve(pin!(server), &mut system_stop).await;
 
-        let requests = if server_result.is_some() { OpenRequests::Finished } else { OpenRequests::Abandoned };
+        let has_stopped_in_time = server_result.is_some();
+        let requests = if has_stopped_in_time { OpenRequests::Finished } else { OpenRequests::Abandoned };
         let leave_result = self.leave_and_stop(requests).await;
         drop(system_stop);
 
@@ -114,7 +115,7 @@ impl GracefulShutdown {
             result = &mut server => return Some(result),
         }
 
-        // Keep serving during the drain delay.
+        // Keep serving during the drain delay. `begin` is needed if the node has stopped without a shutdown.
         let began_at = begin(&self.cluster);
         tokio::select! {
             biased;
@@ -184,7 +185,8 @@ impl GracefulShutdown {
             Kind::WithoutDrain => remaining / 4 * 3,
         };
 
-        // Both timers start now. Ctrl-C ends the maximum wait early, but not the minimum wait.
+        // Both timers start now. Ctrl-C ends the maximum wait early, but not the minimum wait. That minimum shrinks
+        // with a very short deadline.
         let min_wait = MIN_REQUESTS_TIMEOUT.min(self.deadline / 8);
         let min_wait_over = sleep(min_wait);
         let _ = timeout(max_wait, self.hurried_logging_slow_server()).await;
@@ -204,8 +206,10 @@ impl GracefulShutdown {
     /// Leaves the cluster in the remaining time. In a shutdown with a drain, Ctrl-C cancels that leave, and starts
     /// a short one. Without a drain, a second signal abandons only the open requests.
     async fn leave(&self) -> Result<LeaveReport, Stopped> {
+        // The shutdown has usually begun already, unless the server has exited by itself.
         let began_at = begin(&self.cluster);
         let deadline = began_at + self.deadline;
+
         // Allow some time to leave even if the deadline has passed, because leaving late is better than not
         // leaving.
         let min_timeout = HURRIED_LEAVE_TIMEOUT.min(self.deadline / 4);
@@ -217,6 +221,7 @@ impl GracefulShutdown {
             report = self.cluster.leave(full_timeout) => return report,
         }
 
+        // Ctrl-C has cancelled the first leave.
         let short_timeout = time_until(deadline).clamp(min_timeout, HURRIED_LEAVE_TIMEOUT);
         self.cluster.leave(short_timeout).await
     }

@@ -61,6 +61,7 @@ impl DeferredStop {
         }
     }
 
+    /// Starts the stand-in on a thread of its own, and waits until it exists.
     fn new(application: System) -> io::Result<Self> {
         let (sender, receiver) = mpsc::channel();
         let thread = std::thread::Builder::new().name("stand-in system".to_owned()).spawn(move || {
@@ -87,7 +88,8 @@ impl DeferredStop {
 
 impl Drop for DeferredStop {
     fn drop(&mut self) {
-        // If the server has already stopped the stand-in, the thread returns the server's code instead of this one.
+        // Stop the stand-in in any case, so that its thread exits. Only the first stop counts, so the exit code reveals
+        // whether the server has stopped it before. Only then is the real system stopped.
         self.stand_in.stop_with_code(NOT_STOPPED_BY_SERVER);
 
         let Some(thread) = self.thread.take() else { return };

@@ -136,7 +136,7 @@ impl GracefulShutdown {
         let _running = self.enter_startup();
         let mut started = Vec::new();
         for mut server in servers {
-            if let Err(error) = poll_first_time(&mut server) {
+            if let Err(error) = start_server(&mut server) {
                 abort_servers(started).await;
                 self.abandon_startup().await;
                 return Err(error);
@@ -146,7 +146,7 @@ impl GracefulShutdown {
         Ok(started)
     }
 
-    /// Runs one server until it ends by itself, or until the shutdown stops it.
+    /// Runs one server until the shutdown stops it. If the server ends by itself, this begins the shutdown.
     async fn run_actix_server(&self, mut server: Server) -> io::Result<()> {
         tokio::select! {
             biased;
@@ -162,7 +162,7 @@ impl GracefulShutdown {
         }
 
         // A server that follows a signal of its own stops the actix system when it ends, and with it the actors that
-        // the leave must hand off. `DeferredStop` prevents that. It is `None` if there is no system to protect.
+        // the leave must hand off. `DeferredStop::forever` swallows that stop, unless there is no system to protect.
         let drain_and_stop = pin!(self.drain_and_stop(server));
         match DeferredStop::forever() {
             Some(system_stop) => system_stop.finish(drain_and_stop).await,
@@ -186,11 +186,11 @@ impl GracefulShutdown {
     }
 }
 
-/// Polls a new server once, which blocks until its workers have built their applications.
-fn poll_first_time(server: &mut Server) -> io::Result<()> {
+/// Starts a new server by polling it once, which blocks until its workers have built their applications.
+fn start_server(server: &mut Server) -> io::Result<()> {
     let outcome = AssertUnwindSafe(server).catch_unwind().now_or_never();
     match outcome {
-        // The server is running.
+        // The future is still pending, so the server is running.
         None => Ok(()),
         Some(Ok(Ok(()))) => Err(io::Error::other("it was stopped before it started")),
         Some(Ok(Err(error))) => Err(error),
