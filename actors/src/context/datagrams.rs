@@ -86,7 +86,7 @@ struct NodeQueue {
     byte_count: usize,
 }
 
-/// The queued datagram packets for all destination nodes.
+/// The queued datagram packets for all destination nodes. Each node with packets is either in `ready` or in `paused`.
 #[derive(Default)]
 struct DatagramQueue {
     /// The non-empty queues, by node.
@@ -125,7 +125,7 @@ impl UserDatagrams {
         bytes: &[u8],
         max_size: usize,
     ) -> Result<(), SendError> {
-        let capacity = self.check(to, kind, bytes.len(), max_size)?;
+        let payload_capacity = self.check(to, kind, bytes.len(), max_size)?;
         let mut queue = self.lock();
         if queue.is_closed {
             return Err(SendError::Stopped);
@@ -135,7 +135,7 @@ impl UserDatagrams {
             return Err(SendError::Full);
         }
 
-        let has_become_ready = queue.push(to, kind, bytes, capacity);
+        let has_become_ready = queue.push(to, kind, bytes, payload_capacity);
         if has_become_ready {
             let waker = queue.waker.take();
             drop(queue);
@@ -190,6 +190,7 @@ impl UserDatagrams {
         let Some(destination) = queue.ready.pop_front() else { return VecDeque::new() };
         let Some(node) = queue.nodes.get_mut(&destination) else { return VecDeque::new() };
 
+        // `split_off` leaves the batch in the queue, so swap the two parts.
         let packet_count = max_packets.min(node.packets.len());
         let remaining = node.packets.split_off(packet_count);
         let packets = std::mem::replace(&mut node.packets, remaining);
@@ -219,6 +220,7 @@ impl UserDatagrams {
         queue.byte_count += packet.byte_count();
 
         let node = queue.nodes.entry(destination).or_default();
+        // A node that already has packets is either paused, or already listed in `ready`.
         let becomes_ready = node.packets.is_empty() && !is_paused;
         node.message_count += packet.message_count();
         node.byte_count += packet.byte_count();
@@ -315,6 +317,7 @@ impl DatagramQueue {
                 let added_bytes = packet.byte_count() - bytes_before;
                 node.byte_count += added_bytes;
                 self.byte_count += added_bytes;
+                // The node already had a packet, so its readiness is unchanged.
                 return false;
             }
         }

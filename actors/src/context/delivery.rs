@@ -96,12 +96,13 @@ impl QueuedBroadcast {
         let _ = queued.reply.send(result);
     }
 
-    /// Reports the outcome of a gossiped membership update or user broadcast. If the message reached its
-    /// retransmit limit, also records in the metrics how long the transmissions took.
+    /// Handles a message that has left the gossip queue, whatever the `outcome`. If the message has reached its
+    /// retransmit limit, records how long that took. A user broadcast also reports its outcome to its caller.
     pub(crate) fn sent(counters: &Counters, ticket: Ticket<Self>, outcome: BroadcastOutcome) {
         if outcome == BroadcastOutcome::Sent {
             let time_since = |queued_at| now().saturating_duration_since(queued_at);
             match &ticket {
+                // *News* are membership updates.
                 Ticket::News(queued_at) => counters.spread_news.observe(time_since(*queued_at)),
                 Ticket::User(Some(queued)) => counters.spread_user.observe(time_since(queued.at)),
                 // This node only forwarded the broadcast.

@@ -71,7 +71,7 @@ impl NodeLocal {
         let gossip = Gossip::new(&shared.core.config, codec.overhead(), hash_key, now());
         shared.max_broadcast.store(gossip.max_len(), Relaxed);
 
-        // The remaining frame is `spare_body`.
+        // One frame of the budget is set aside as `spare_body`.
         let stream_memory_kib = (STREAM_MEMORY_FRAMES - 1) * max_frame_kib(&shared.core);
         Self {
             codec: RefCell::new(CachedCodec { codec, revision: shared.credentials.revision() }),
@@ -132,6 +132,7 @@ impl NodeLocal {
     /// Not generic, so that it is compiled only once.
     fn spawn_boxed(&self, name: &'static str, mut task: LocalTask) {
         let mut closing = self.core.closing.follow();
+        // The supervisor is set before the node's actors start.
         let Some(supervisor) = self.supervisor.get() else { return };
         supervisor.spawn(name, async move {
             tokio::select! {

@@ -22,11 +22,12 @@ thread_local! {
     static SPARE_CELLS: RefCell<Vec<Arc<OutcomeCell>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// The state that both ends of one message's channel share.
+/// The state that both ends of one message's channel share. Success and failure have separate fields, because only
+/// the flag can be reset for the next message.
 #[derive(Debug)]
 struct OutcomeCell {
     is_delivered: AtomicBool,
-    /// Holds `None` if the message was dropped without an outcome.
+    /// Set when the message fails. The value is `None` if the sender was dropped without reporting a reason.
     failure: OnceLock<Option<NotSent>>,
     waker: AtomicWaker,
     /// Whether the sending node has stopped. This flag also ties the cell to that node.
@@ -50,8 +51,8 @@ impl OutcomeCell {
         if self.is_delivered.load(Acquire) {
             return Some(Ok(()));
         }
-        let failure = self.failure.get()?;
-        let error = failure.unwrap_or_else(|| lost(&self.stopped));
+        let reported_reason = self.failure.get()?;
+        let error = reported_reason.unwrap_or_else(|| lost(&self.stopped));
         Some(Err(error))
     }
 }
@@ -76,7 +77,8 @@ pub(crate) fn channel(stopped: &Arc<AtomicBool>) -> (OutcomeSender, OutcomeRecei
 /// Drops one end of a cell. Keeps the cell for reuse if the other end is gone and the message was delivered.
 #[inline]
 fn release(cell: Arc<OutcomeCell>) {
-    if Arc::strong_count(&cell) > 1 {
+    let has_other_end = Arc::strong_count(&cell) > 1;
+    if has_other_end {
         return;
     }
     // The other end's last use of the cell must precede its reuse.

@@ -69,6 +69,8 @@ impl NodeLocal {
         let had_gossip = !gossip.is_empty();
         // The limit matters only for gossip, so it is not computed without any.
         let retransmit_limit = if had_gossip { self.core.retransmit_limit() } else { 0 };
+
+        // Piggybacking counts as a transmission, so it can remove gossip that reaches the limit.
         let on_removed = |ticket, outcome| QueuedBroadcast::sent(&self.core.counters, ticket, outcome);
         match gossip.packet_with(messages, piggyback, retransmit_limit, on_removed) {
             Some(body) => {
@@ -126,6 +128,7 @@ impl NodeLocal {
 
     /// Writes an encoded packet to the socket, or queues it for a retry if the socket would block.
     fn write_or_hold(&self, to: SocketAddr, packet: &[u8], ping_seq: Option<u32>) {
+        // A socket that is known to be blocked is not tried again until Transport has found it writable.
         let is_blocked = self.held_packets.borrow().is_blocked();
         let sent =
             if is_blocked { Err(io::ErrorKind::WouldBlock.into()) } else { self.write_packet(to, packet) };
@@ -138,6 +141,7 @@ impl NodeLocal {
                 return;
             }
         }
+        // The send has failed for another reason, or the retry queue is full.
         self.report_unsent(to, packet, ping_seq, &error);
     }
 
@@ -234,7 +238,7 @@ impl NodeLocal {
             let Some(held) = next else { return };
             match self.write_packet(held.to, &held.bytes) {
                 Ok(()) => {}
-                // The socket is now marked as blocked, which ends the loop.
+                // `write_packet` has marked the socket as blocked, so `next` returns `None` and ends the loop.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     self.held_packets.borrow_mut().put_back(held);
                 }

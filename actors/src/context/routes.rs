@@ -22,6 +22,7 @@ impl NodeLocal {
             return streams.to(to).any(|stream| stream.remote_lacks_udp.get());
         }
 
+        // This node lacks UDP, so it uses a stream whenever the peer supports that.
         let has_stream = streams.to(to).next().is_some();
         has_stream || self.can_open_stream(to)
     }
@@ -29,6 +30,7 @@ impl NodeLocal {
     /// Returns whether both this node and the node at `addr` support packet streams. If no member is known at
     /// that address, support is assumed only in TCP-only mode.
     fn can_open_stream(&self, addr: SocketAddr) -> bool {
+        // Version 4 of the wire protocol introduced packet streams.
         let wire = self.core.config.wire;
         let view = self.core.view.borrow();
         if !wire.has_version_4(view.local().versions) {
@@ -55,7 +57,7 @@ impl NodeLocal {
     /// logged.
     pub(super) fn queue_on_stream(&self, to: SocketAddr, packet: &[u8]) -> bool {
         let stream = self.packet_streams.borrow_mut().get_or_dial(to);
-        self.dial_new_streams();
+        self.wake_transport_if_undialled();
         let Some(stream) = stream else {
             self.report_stream_drop(to, DropReason::TooManyPacketStreams, "too many packet streams are open");
             return false;
@@ -76,11 +78,11 @@ impl NodeLocal {
     /// Keeps an idle stream open to the member that the failure detector watches.
     pub(crate) fn watch(&self, member: Option<&Member>) {
         self.packet_streams.borrow_mut().watch(member, self.core.config.probe_interval, now());
-        self.dial_new_streams();
+        self.wake_transport_if_undialled();
     }
 
     /// Wakes Transport if there are streams for it to dial.
-    fn dial_new_streams(&self) {
+    fn wake_transport_if_undialled(&self) {
         if self.packet_streams.borrow().has_undialled() {
             self.shared.mailboxes.transport.nudge();
         }

@@ -133,8 +133,9 @@ impl NodeShared {
     pub(crate) async fn ping(&self, name: &str, addr: SocketAddr) -> Result<Duration, AskError> {
         let addr = canonical(addr);
         check_name(name).map_err(AskError::Target)?;
-        // Passing `addr` as the local address too means that a loopback target is always allowed.
-        check_addr(addr, addr).map_err(AskError::Target)?;
+        // The check refuses a loopback target unless the local address is loopback too. A ping may always go there.
+        let assumed_local_addr = addr;
+        check_addr(addr, assumed_local_addr).map_err(AskError::Target)?;
         if !self.core.config.allows(addr.ip()) {
             return Err(AskError::Send(SendError::NotAllowed(addr)));
         }

@@ -63,7 +63,11 @@ impl Watch {
         Self { id: member.id.clone(), addr: member.addr, backoff: None, next_dial: now }
     }
 
-    /// Records a dial, and sets the earliest time of the next one.
+    fn may_dial(&self, now: Instant) -> bool {
+        now >= self.next_dial
+    }
+
+    /// Records a dial, and sets the earliest time of the next one. The first retry is immediate.
     fn note_dial(&mut self, probe_interval: Duration, now: Instant) {
         if let Some(backoff) = &mut self.backoff {
             self.next_dial = now + backoff.next_delay();
@@ -217,6 +221,8 @@ impl PacketStreams {
     pub(crate) fn watch(&mut self, member: Option<&Member>, probe_interval: Duration, now: Instant) {
         let previous = self.watch.take();
         let Some(member) = member else { return };
+
+        // The backoff carries over only while the watched member stays the same.
         let mut watch = match previous {
             Some(watch) if watch.id == member.id && watch.addr == member.addr => watch,
             _ => Watch::new(member, now),
@@ -224,21 +230,30 @@ impl PacketStreams {
 
         let key = (member.addr, Purpose::Watch);
         if let Some(stream) = self.current.get(&key).cloned() {
-            if stream.is_with(&member.id) {
-                // The stream works, so it may be replaced immediately when it ends.
-                watch.backoff = None;
-                watch.next_dial = now;
-            } else if stream.remote().is_some() && now >= watch.next_dial {
-                // The stream leads to an earlier instance at this address.
-                self.close(&stream);
-            }
+            self.review_watch_stream(&stream, &mut watch, now);
         }
 
-        if !self.current.contains_key(&key) && now >= watch.next_dial {
+        // The review may have closed the stream.
+        if !self.current.contains_key(&key) && watch.may_dial(now) {
             watch.note_dial(probe_interval, now);
             self.dial(member.addr, Purpose::Watch);
         }
         self.watch = Some(watch);
+    }
+
+    /// Ends the backoff if `stream` leads to the watched member. Closes a stream to another instance at the same
+    /// address, but only once a replacement may be dialled.
+    fn review_watch_stream(&mut self, stream: &Rc<PacketStream>, watch: &mut Watch, now: Instant) {
+        if stream.is_with(&watch.id) {
+            watch.backoff = None;
+            watch.next_dial = now;
+            return;
+        }
+
+        let has_completed_handshake = stream.remote().is_some();
+        if has_completed_handshake && watch.may_dial(now) {
+            self.close(stream);
+        }
     }
 
     /// Returns whether connections to `addr` probably pass through a proxy. Without an established stream to that

@@ -125,6 +125,7 @@ impl PacketStream {
         if queue.is_last {
             return false;
         }
+        // Waking before the append is safe, because the stream's task runs on this same thread.
         if queue.bytes.is_empty() {
             self.queued.notify_one();
         }
@@ -159,6 +160,7 @@ impl PacketStream {
     pub(crate) fn take(&self, mut spare: Vec<u8>) -> Batch {
         spare.clear();
         let mut queue = self.queue.borrow_mut();
+        // A closed stream stays closed.
         let next = Batch { bytes: spare, is_last: queue.is_last, ..Batch::default() };
         std::mem::replace(&mut queue, next)
     }

@@ -109,6 +109,8 @@ impl StreamLimits {
         if !self.has_room(category, 0) {
             return None;
         }
+
+        // `StreamSources` has already counted an accepted stream against its address. The permit releases both counts.
         self.acquire(category);
         let usage = Usage { category, from };
         Some(StreamPermit { limits: self.clone(), usage: Cell::new(usage) })

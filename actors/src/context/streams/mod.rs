@@ -85,7 +85,8 @@ pub(crate) async fn dial(
     FramedStream::within(timeout, local.endpoint.dial(addr)).await
 }
 
-/// Pings a member over a stream, in case only datagrams are being lost.
+/// Pings a member over a stream, in case only datagrams are being lost. FailureDetector is also notified as soon as the
+/// connection is established. The permit only proves that the caller has counted the stream.
 pub(crate) async fn ping(
     local: &NodeLocal,
     _permit: &StreamPermit,
@@ -108,8 +109,7 @@ pub(crate) async fn ping(
         answers_ping(&mut stream, seq, target).await
     };
 
-    // Notify FailureDetector as soon as the connection is established, before the answer arrives. A connection
-    // through a proxy proves nothing, because a proxy accepts connections even for a host that is down.
+    // A connection through a proxy proves nothing, because a proxy accepts connections even for a host that is down.
     let report_connection = async {
         let is_connected = connected.await.is_ok();
         if is_connected && !local.packet_streams.borrow().is_proxied(addr) {
@@ -121,6 +121,7 @@ pub(crate) async fn ping(
     let Ok(ping_result) = timed_result else { return DialOutcome::Unanswered };
     match ping_result {
         Ok(true) => DialOutcome::Answered,
+        // The peer has responded, but not with the matching ack.
         Ok(false) => DialOutcome::Unanswered,
         Err(failure) => {
             if let StreamError::Tls(fault) = &failure {

@@ -107,7 +107,8 @@ impl StreamSources {
         None
     }
 
-    /// Records that a stream has ended. Returns whether a waiting stream may be served.
+    /// Records that a stream has ended. If another stream from that address is waiting, gives the address a turn in
+    /// [`next`](Self::next), and returns true.
     pub(crate) fn leave(&mut self, from: SocketAddr) -> bool {
         let Some(ip) = limited_ip(from) else { return false };
         let Some(source) = self.by_address.get_mut(&ip) else { return false };

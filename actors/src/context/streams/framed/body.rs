@@ -53,11 +53,13 @@ impl FramedStream<'_> {
         let mut first_block = Vec::new();
         let is_compressed = self.should_try_compression(len) && blocks.compress_next(&mut first_block);
 
+        // The first frame of a stream also carries the rest of the handshake.
         let mut head = std::mem::take(&mut self.unsent_handshake);
         if is_compressed {
             head.extend_from_slice(&compressed_prefix(len));
             self.write_blocks(&head, first_block, &mut blocks, len).await
         } else {
+            // Free the failed attempt before the write, which may take long.
             drop(first_block);
             head.extend_from_slice(&plain_prefix(len));
             self.write_parts(&head, parts, len).await
@@ -105,6 +107,7 @@ impl FramedStream<'_> {
                 // concurrently.
                 block = Vec::new();
                 yield_now().await;
+                // A later block is sent even if compression has not made it smaller.
                 remaining.compress_next(&mut block);
             }
             self.channel.flush().await
@@ -235,12 +238,14 @@ impl FramedStream<'_> {
             self.read_exact(&mut block, deadline).await?;
             wire_len += BLOCK_HEAD + block.len();
 
+            // Make room for the unpacked block. One reservation may be smaller than that.
             while spare_capacity(body) < head.len {
                 let unreserved = missing.saturating_sub(spare_capacity(body));
                 self.reserve(body, unreserved, deadline).await?;
             }
             head.unpack(&block, body)?;
 
+            // The packed block is not counted in any budget, so free it before other streams run.
             drop(block);
             yield_now().await;
         }
@@ -256,11 +261,13 @@ impl FramedStream<'_> {
         deadline: Instant,
     ) -> Result<(), StreamError> {
         // Small frames bypass the budget, so that large states and messages cannot delay a ping.
-        if body.capacity() == 0 && unreserved <= MAX_PING {
+        let is_small_frame = body.capacity() == 0 && unreserved <= MAX_PING;
+        if is_small_frame {
             body.reserve_exact(unreserved);
             return Ok(());
         }
 
+        // Each step doubles the capacity, within the limits for one reservation.
         let step = body.capacity().clamp(MIN_RESERVATION, MAX_RESERVATION).min(unreserved);
         let kib = u32::try_from(step.div_ceil(1024)).unwrap_or(u32::MAX);
         self.reserve_source_memory(kib, deadline).await?;
@@ -308,6 +315,7 @@ impl FramedStream<'_> {
             },
             permit = self.local.spare_body.acquire(), if is_large => {
                 self.spare_reservation = Some(permit?);
+                // The spare memory also covers the part that has been read, so other streams can have that back.
                 self.shared_reservation = None;
             }
         }
@@ -354,6 +362,7 @@ impl<'a> Blocks<'a> {
     /// Appends the next block, if any, to `output`. Returns true if there was a block and compression made it
     /// smaller.
     fn compress_next(&mut self, output: &mut Vec<u8>) -> bool {
+        // Gather up to `BLOCK` bytes, which may span several slices.
         let mut block = Vec::new();
         while let Some((part, later_parts)) = self.parts.split_first() {
             let unused = &part[self.offset..];

@@ -128,6 +128,8 @@ impl FramedStream<'_> {
             Some(result) => result?,
             None => return Err(StreamError::Timeout),
         };
+
+        // HashiCorp's handshake states no purpose, so the first message must reveal it.
         if self.is_hashicorp() { self.hashicorp_kind().await } else { Ok(kind) }
     }
 
@@ -135,7 +137,7 @@ impl FramedStream<'_> {
     async fn accept(&mut self) -> Result<StreamKind, StreamError> {
         if self.is_hashicorp() {
             self.read_label().await?;
-            // This is a placeholder. The purpose is known only from the first message, which may be large.
+            // `read_kind` replaces this placeholder. It reads the first message, which may be too large to read here.
             return Ok(StreamKind::User);
         }
 
@@ -193,6 +195,7 @@ impl FramedStream<'_> {
         }
 
         let run = self.local.run();
+        // This node's share is its `half` of the stream's key.
         let share = self.local.codec().seals().half(run);
         let response = [plain_prefix(KeyShare::LEN).as_slice(), &share.to_bytes()].concat();
         Self::within(self.timeout, self.channel.write_all(&response)).await?;
@@ -208,7 +211,8 @@ impl FramedStream<'_> {
 
     /// Counts an unencrypted stream, if this node has a key but does not require encryption.
     pub(super) fn count_unencrypted(&self) {
-        if self.local.codec().is_open() {
+        let is_encryption_optional = self.local.codec().is_open();
+        if is_encryption_optional {
             increment(&self.local.core.counters.streams_unsealed);
         }
     }
@@ -236,7 +240,8 @@ impl FramedStream<'_> {
     }
 
     async fn send_refusal(&mut self, message: &[u8]) -> io::Result<()> {
-        // Never send more bytes than the peer has sent. So first read as many as the longest rejection still lacks.
+        // Never send more bytes than the peer has sent. So before a message, read until the peer has sent at least
+        // `MAX_REFUSAL_LEN` bytes in total.
         let missing =
             if message.is_empty() { 0 } else { MAX_REFUSAL_LEN.saturating_sub(self.handshake_bytes_read) };
         let mut discarded = [0; MAX_REFUSAL_LEN];

@@ -93,6 +93,7 @@ impl FramedStream<'_> {
         let mut buffer = std::mem::take(&mut self.peeked_bytes);
         let len = self.read_until_complete(&mut buffer, max_size).await?;
         self.local.core.counters.stream_bytes_received.fetch_add(buffer.len() as u64, Relaxed);
+        // Any bytes after the message are discarded, because each side of a stream sends only one message.
         buffer.truncate(len);
 
         let (message, was_encrypted) = self.local.codec().unwrap_message(&self.label, buffer, max_size)?;
@@ -111,6 +112,7 @@ impl FramedStream<'_> {
         let deadline = Instant::now() + self.timeout;
         self.release_memory();
 
+        // `Extent` parses the bytes received so far, to find out where the message ends.
         let mut extent = Extent::default();
         loop {
             let missing = match extent.look(buffer)? {

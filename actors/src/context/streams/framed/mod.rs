@@ -214,9 +214,11 @@ impl<'a> FramedStream<'a> {
         max_size: usize,
         permit: &StreamPermit,
     ) -> Result<Option<Bytes>, StreamError> {
+        // An idle stream must not hold the previous frame's memory.
         self.release_memory();
         let deadline = Instant::now() + self.timeout;
 
+        // Only the wait for the first byte can be preempted. A frame that has begun is read to its end.
         let mut first_byte = [0];
         let reading = Self::within(self.timeout, self.channel.read(&mut first_byte));
         let bytes_read = match unless_preempted(self.timeout, permit, reading).await {
@@ -271,6 +273,7 @@ impl<'a> FramedStream<'a> {
         prefix: LengthPrefix,
         max_size: usize,
     ) -> Result<Bytes, StreamError> {
+        // The peer has another wire version, or is HashiCorp's memberlist.
         if is_other_wire(prefix) || is_memberlist(prefix) {
             return Err(StreamError::OtherWire);
         }
