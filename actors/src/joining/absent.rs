@@ -27,6 +27,7 @@ pub(crate) fn expected_back(node: &JoiningNode, view: &View) -> Vec<Arc<Member>>
     for member in gone_members {
         let is_expected = match member.state {
             MemberState::Left => member.id != view.local().id && may_return(node, member),
+            // A dead member is expected for as long as the table keeps it.
             state => state == MemberState::Dead,
         };
         if is_expected {
@@ -46,8 +47,9 @@ pub(crate) fn missing(node: &JoiningNode, view: &View) -> Vec<Arc<Member>> {
         return Vec::new();
     }
 
-    // A member that kept running through a restart of this node knows what happened to the other members, so they are
-    // no longer missing. All members that were alive before the same restart have the same `since`.
+    // A *survivor* has kept running through a restart of this node. It knows what happened to the others that were
+    // alive before that restart, so they are no longer missing. Their common `since` identifies the restart. The
+    // survivors are found first, because they are in the table and are therefore removed below.
     let survivors = missing.iter().filter(|member| has_kept_running(member, view));
     let survived_restarts: SortedSet<_> = survivors.map(|member| member.since).collect();
 
@@ -55,7 +57,7 @@ pub(crate) fn missing(node: &JoiningNode, view: &View) -> Vec<Arc<Member>> {
     missing.retain(|member| {
         let is_in_table = view.get(member.name()).is_some();
         let is_known_to_survivor =
-            member.state == MemberState::Dead && survived_restarts.contains(&member.since);
+            was_alive_before_restart(member) && survived_restarts.contains(&member.since);
         !is_in_table && !is_known_to_survivor && may_return(node, member)
     });
     missing.clone()
@@ -63,8 +65,13 @@ pub(crate) fn missing(node: &JoiningNode, view: &View) -> Vec<Arc<Member>> {
 
 /// Returns whether a missing member was alive before this node's restart, and the same instance is in the table again.
 fn has_kept_running(missing_member: &Member, view: &View) -> bool {
-    let was_alive = missing_member.state == MemberState::Dead;
-    was_alive && view.get(missing_member.name()).is_some_and(|current| current.id == missing_member.id)
+    was_alive_before_restart(missing_member)
+        && view.get(missing_member.name()).is_some_and(|current| current.id == missing_member.id)
+}
+
+/// For a missing member, the state `Dead` only means that it had not left.
+fn was_alive_before_restart(missing_member: &Member) -> bool {
+    missing_member.state == MemberState::Dead
 }
 
 /// Removes the members whose address another member has taken, even if that member has gone since.

@@ -130,7 +130,7 @@ pub(super) async fn check_members(node: &Arc<JoiningNode>) {
         return;
     }
 
-    // These are the addresses that the search itself dials.
+    // Leave out the members that the search itself dials as seeds. If the search skips members, it dials none of them.
     let dialled_addrs =
         if search_skips_members(node) { SortedSet::new() } else { node.attempts.listed_addrs() };
     let peers = view.alive().filter(|member| member.id != view.local().id);
@@ -221,6 +221,7 @@ impl JoinOperation {
         let has_any_succeeded = outcomes.iter().any(Result::is_ok);
         let Summary { mut joined, own_seed } = self.summarize(seeds, outcomes);
 
+        // Pass the result on to the decision whether the node has found its cluster.
         let mut result = lock(&self.result).clone();
         result.failed_seeds = joined.failed.clone();
         self.node.attempts.record(&self.node.shared, self.requester, result);
@@ -274,14 +275,7 @@ impl JoinOperation {
         };
         lock(&self.result).listed_addrs.extend(addrs.iter().copied());
 
-        // Members count as reached, and are not dialled.
-        let mut lists_member = false;
-        for addr in &addrs {
-            if self.skipped_addrs.contains(addr) {
-                self.note_outcome(*addr, Ok(()));
-                lists_member = true;
-            }
-        }
+        let lists_member = self.note_members_as_reached(&addrs);
         addrs.retain(|addr| !self.skipped_addrs.contains(addr));
 
         // A seed that lists only members and this node has not failed.
@@ -294,7 +288,21 @@ impl JoinOperation {
         }
 
         let attempts = addrs.into_iter().map(|addr| self.attempt_until_deadline(addr, &identity));
-        collect_reached(attempts, self.wait_for_slow_addresses()).await
+        // This future does nothing until `collect_reached` polls it, after the first success.
+        let grace_period = self.wait_for_slow_addresses();
+        collect_reached(attempts, grace_period).await
+    }
+
+    /// Records a success for each address that is skipped because a member has it. Returns whether there was any.
+    fn note_members_as_reached(&self, addrs: &[SocketAddr]) -> bool {
+        let mut has_member = false;
+        for addr in addrs {
+            if self.skipped_addrs.contains(addr) {
+                self.note_outcome(*addr, Ok(()));
+                has_member = true;
+            }
+        }
+        has_member
     }
 
     /// Looks up `host` and records the outcome. Returns at most [`MAX_ADDRS_PER_HOST`] of its addresses.
@@ -338,6 +346,7 @@ impl JoinOperation {
         outcome
     }
 
+    /// Joins the node at `addr`. Depending on the requester, also remembers the address as a seed.
     async fn attempt(&self, addr: SocketAddr, identity: &SeedIdentity) -> Result<NodeId, JoinFailure> {
         if addr == self.node.core.view.borrow().local().addr {
             return Err(JoinError::Oneself.into());
@@ -352,6 +361,7 @@ impl JoinOperation {
             self.node.seeds().note_as(addr, identity.clone());
         }
 
+        // A seed that would change this node's advertised address lets the other seeds go first.
         route::delay_other_route(&self.node, addr).await;
         let mut peer = self.push_pull(addr, identity).await?;
         let is_in_view = self.node.core.view.borrow().get(peer.name()).is_some();
@@ -491,6 +501,7 @@ async fn collect_reached(
     attempts: impl IntoIterator<Item = impl Future<Output = Result<NodeId, JoinFailure>>>,
     grace_period: impl Future<Output = ()>,
 ) -> Result<Vec<NodeId>, JoinError> {
+    // Successes are collected outside of `join_all`, whose results are lost if the grace period cancels it.
     let reached = Mutex::new(Vec::new());
     let success = Notify::new();
     let attempts = attempts.into_iter().map(|attempt| async {
@@ -529,10 +540,9 @@ fn most_informative_error(mut failures: Vec<JoinFailure>) -> JoinError {
         JoinError::Refused(_) => 0,
         JoinError::NoAnswer(_) | JoinError::Garbled(..) | JoinError::Tls(..) => 1,
         JoinError::Oneself => 4,
-        _ => {
-            let is_port_closed = failure.is_absent;
-            if is_port_closed { 3 } else { 2 }
-        }
+        // The port is closed.
+        _ if failure.is_absent => 3,
+        _ => 2,
     });
     failures.into_iter().next().map_or(JoinError::NoSeeds, |failure| failure.error)
 }

@@ -72,8 +72,10 @@ fn resolve_error(host: &str, reason: &dyn Display) -> JoinError {
     JoinError::Resolve(message.chars().take(max_chars).collect())
 }
 
-/// Returns whether `/etc/hosts` has resolved the name of this node's host to loopback. Any other name with a loopback
-/// address may lead to a proxy, or be the same mistake on every replica.
+/// Returns whether `addr` stands for this node, because `/etc/hosts` maps the host's own name to loopback.
+///
+/// Loopback alone is not enough. Any other name with such an address may lead to a proxy, or be the same mistake on
+/// every replica.
 fn is_own_alias(local: &Member, host: &str, addr: SocketAddr) -> bool {
     let is_loopback_alias =
         addr.ip().is_loopback() && !local.addr.ip().is_loopback() && addr.port() == local.addr.port();

@@ -144,8 +144,9 @@ impl PeerFile {
 
         let mut entries = Vec::new();
         for SelectedMember { state, since, member } in select_members(node, view) {
+            // Reuse an earlier conversion of the instant, because a new one could differ by a second and cause a write.
             let age = now().saturating_duration_since(since).as_secs();
-            let unix_time = previous_times.get(&since).copied().unwrap_or(unix_now.saturating_sub(age));
+            let converted_time = previous_times.get(&since).copied().unwrap_or(unix_now.saturating_sub(age));
 
             let id = member.id.clone();
             let addr = member.addr;
@@ -153,7 +154,8 @@ impl PeerFile {
                 // The line of a live member has constant values, so that a refuted suspicion causes no write.
                 entries.push(Entry { state, unix_time: 0, id, incarnation: 1, addr });
             } else {
-                let unix_time = *self.unix_times.borrow_mut().entry(since).or_insert(unix_time);
+                // Members with the same instant get the same time, which is kept for the next call.
+                let unix_time = *self.unix_times.borrow_mut().entry(since).or_insert(converted_time);
                 entries.push(Entry { state, unix_time, id, incarnation: member.incarnation, addr });
             }
         }

@@ -135,11 +135,13 @@ impl SearchResult {
     pub(super) fn obstacles(&self) -> Vec<(String, JoinError)> {
         let mut obstacles = self.failed_seeds.clone();
         if let Some((addr, refusal)) = self.refusals().next() {
+            // A refusal is the best explanation, so the list must have one.
             let includes_refusal = obstacles.iter().any(|(_, error)| is_refusal(error));
             if !includes_refusal {
                 obstacles.insert(0, (addr.to_string(), refusal.clone()));
             }
         } else if obstacles.is_empty() {
+            // No seed has failed as a whole, so only the individual addresses can explain the result.
             for (addr, error) in self.errors() {
                 obstacles.push((addr.to_string(), error.clone()));
             }
@@ -161,8 +163,8 @@ impl SearchResult {
 }
 
 fn classify(outcome: &Result<(), JoinFailure>, count_refusals: bool) -> Contact {
-    let Err(JoinFailure { error, is_absent }) = outcome else { return Contact::Admits };
-    if *is_absent && count_refusals {
+    let Err(JoinFailure { error, is_absent: is_port_closed }) = outcome else { return Contact::Admits };
+    if *is_port_closed && count_refusals {
         return Contact::Gone;
     }
     if is_refusal(error) {
@@ -173,6 +175,7 @@ fn classify(outcome: &Result<(), JoinFailure>, count_refusals: bool) -> Contact 
         JoinError::Oneself => Contact::Own,
         // Another node has taken the address, so the node that was meant has not responded.
         JoinError::Refused(Refusal::NotMe) => Contact::Silent,
+        // The remaining variants of `Refused` reject only this connection.
         JoinError::Refused(_) | JoinError::NoAnswer(_) | JoinError::Garbled(..) => Contact::HangsUp,
         _ => Contact::Silent,
     }

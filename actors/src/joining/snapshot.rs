@@ -152,6 +152,7 @@ pub(crate) async fn read(
     };
     let (loaded, peer_file) = tokio::join!(load(&store, node_name, labels), read_peer_file);
 
+    // Begin with the state of a new node, and override it with whatever the file provides.
     let mut restored = RestoredSnapshot {
         incarnation: 1,
         previous_instance: None,
@@ -196,6 +197,7 @@ async fn load(
     let (snapshot, label_change) = Snapshot::decode_relabelled(&bytes).map_err(LoadError::Rejected)?;
 
     let labels = match &label_change {
+        // A label that was set at run time can take the place of the configured label.
         Some(label_change) => label_change.resume(configured_labels),
         None => configured_labels.clone(),
     };
@@ -307,8 +309,9 @@ impl RestoredSnapshot {
 
     /// Restores the contents of the peer file, if the rejoin file is this node's.
     pub(crate) fn restore_members(&mut self, members: &mut Members, now: Instant) {
-        // A faulty file with a record is too old, so the peer file's members may have moved to another cluster.
-        if self.record.is_none() || self.is_faulty {
+        // The only fault of a file with a record is its age. The members may then have moved to another cluster.
+        let is_own_and_recent = self.record.is_some() && !self.is_faulty;
+        if !is_own_and_recent {
             return;
         }
         if let Some(peer_file) = &self.peer_file {
@@ -329,6 +332,7 @@ impl RestoredSnapshot {
             increment(&local.core.counters.rejoin_failures);
         }
 
+        // Pass the former members to the search, and to the lists of absent and remembered members.
         let search_rng = Xoshiro256PlusPlus::from_rng(&mut rng);
         if !self.peers.is_empty() {
             search_for_peers(joining, local, self.peers, search_rng);
@@ -410,6 +414,7 @@ impl SnapshotWriter {
             }
             backoff.reset();
 
+            // Wait for the minimum interval, and then for a change of the membership.
             let outdated = async {
                 sleep(interval).await;
                 // Even without changes, the snapshot is refreshed at least once an hour.
@@ -455,6 +460,7 @@ impl SnapshotWriter {
         is_saved
     }
 
+    /// Writes the rejoin file if it is outdated, and tells the node which members it lists. Returns false on failure.
     async fn save_snapshot(&self, node: &JoiningNode, view: &View) -> bool {
         let Some(record) = self.prepare_record(node, view) else { return true };
         *node.remembered() = names_of(&record.snapshot.peers);
@@ -483,12 +489,15 @@ impl SnapshotWriter {
     /// Returns new contents for the rejoin file, or `None` if no write is needed.
     fn prepare_record(&self, node: &JoiningNode, view: &View) -> Option<SnapshotRecord> {
         let unix_now = self.store.wall();
+
+        // Labels that were changed at run time are saved together with the configured labels that they replace.
         let labels = node.shared.credentials.read().labels;
         let label = labels.own.clone();
         let configured = &node.shared.credentials.configured;
         let label_change =
             (labels != *configured).then(|| LabelChange { configured: configured.clone(), last: labels });
 
+        // An operator has forced such a peer to leave.
         let is_gone =
             |peer: &Peer| view.get(&peer.name).is_none() && node.shared.is_declared_gone(&peer.name);
         let saved = self.saved.borrow();

@@ -121,13 +121,15 @@ impl AddressChoice {
     /// Like [`best`](Self::best), but prefers an address inside `cidrs_allowed`.
     pub(super) fn at_start(bind: IpAddr, host: &Host, config: &Config) -> Option<Self> {
         let best = Self::best(bind, host);
-        if config.cidrs_allowed.is_none() || best.as_ref().is_some_and(|best| config.allows(best.ip)) {
+        let is_best_allowed = best.as_ref().is_some_and(|best| config.allows(best.ip));
+        if config.cidrs_allowed.is_none() || is_best_allowed {
             return best;
         }
 
         let allowed_host = keep_allowed(host.clone(), config);
         let best_allowed =
             Self::best(bind, &allowed_host).or_else(|| Self::first_routable(bind, &allowed_host));
+        // If no address is allowed, the caller's error names the best one.
         let Some(mut choice) = best_allowed else { return best };
 
         // The address has won only because of `cidrs_allowed`, so that is its reason. A bad rank stays, for the
@@ -163,6 +165,7 @@ impl AddressChoice {
         ip: IpAddr,
         query_host: impl FnOnce() -> Host,
     ) -> Option<Self> {
+        // If a route has already selected this address, the current choice stays, with its reason.
         let is_chosen_by_route = matches!(self.rank, AddressRank::Routed | AddressRank::Peer(_));
         if ip == self.ip && is_chosen_by_route {
             return Some(self.clone());
@@ -183,7 +186,7 @@ impl AddressChoice {
     ) -> Option<Self> {
         match self.rank {
             AddressRank::Peer(peer) => self.replacement(peer, host, route_source),
-            _ => self.better(bind, host),
+            _ => self.update_rank_or_find_better(bind, host),
         }
     }
 
@@ -194,12 +197,14 @@ impl AddressChoice {
         host: &Host,
         route_source: impl FnOnce(IpAddr) -> Option<IpAddr>,
     ) -> Option<Self> {
-        let mut usable_interfaces = host.interfaces.iter().filter(|interface| {
+        let is_usable = |interface: &&Interface| {
             let ip = interface.ip.to_canonical();
-            interface.up && is_routable(ip) && ip.is_ipv4() == self.ip.is_ipv4()
-        });
+            let has_same_ip_version = ip.is_ipv4() == self.ip.is_ipv4();
+            interface.up && is_routable(ip) && has_same_ip_version
+        };
+        let usable_interfaces: Vec<&Interface> = host.interfaces.iter().filter(is_usable).collect();
         let is_still_usable =
-            usable_interfaces.clone().any(|interface| interface.ip.to_canonical() == self.ip);
+            usable_interfaces.iter().any(|interface| interface.ip.to_canonical() == self.ip);
         if is_still_usable {
             return None;
         }
@@ -209,20 +214,20 @@ impl AddressChoice {
         // node.
         let source = route_source(peer);
         let is_same_interface = |interface: &Interface| self.interface_name.as_ref() == Some(&interface.name);
-        let interface_to_peer = usable_interfaces.clone().find(|interface| {
+        let interface_to_peer = usable_interfaces.iter().find(|interface| {
             let is_fallback = host.routed.contains(&interface.ip) && !is_same_interface(interface);
             source == Some(interface.ip.to_canonical()) && !is_fallback
         });
 
         // Otherwise, use the new address of the interface that was chosen before.
-        let interface =
-            interface_to_peer.or_else(|| usable_interfaces.find(|interface| is_same_interface(interface)))?;
+        let same_interface = usable_interfaces.iter().find(|interface| is_same_interface(interface));
+        let interface = interface_to_peer.or(same_interface)?;
         Some(Self::new(interface.ip.to_canonical(), self.rank, host))
     }
 
     /// Returns a better address, for a choice that does not follow the route to a peer. If the chosen address is still
     /// the best, its rank may improve.
-    fn better(&mut self, bind: IpAddr, host: &Host) -> Option<Self> {
+    fn update_rank_or_find_better(&mut self, bind: IpAddr, host: &Host) -> Option<Self> {
         let best = Self::best(bind, host).filter(|best| best.rank.is_good())?;
         if best.ip == self.ip {
             self.rank = self.rank.min(best.rank);
@@ -450,8 +455,9 @@ mod tests {
     fn address_choice_changes_only_to_a_better_address() {
         let early = ["docker0 172.17.0.1"];
         let late = ["docker0 172.17.0.1", "eth0 10.0.0.7"];
-        let better =
-            |was: &Host, is: &Host| chosen(was).better(ip("::"), is).map(|choice| choice.ip.to_string());
+        let better = |was: &Host, is: &Host| {
+            chosen(was).update_rank_or_find_better(ip("::"), is).map(|choice| choice.ip.to_string())
+        };
         let dhcp = host(&["10.0.0.7"], &late);
         let other = host(&["10.0.0.8"], &["eth0 10.0.0.8"]);
         let unplugged = host(&["10.0.0.7"], &["eth0 10.0.0.7 down", "eth1 10.1.0.5"]);

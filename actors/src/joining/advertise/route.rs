@@ -123,7 +123,8 @@ pub(crate) async fn follow(node: &JoiningNode, peer: SocketAddr, is_seed: bool) 
     let local_addr = node.core.view.borrow().local().addr;
     let source = address.route_source(peer.ip())?;
 
-    // A peer on this host counts only if it is another node, and uses another of the host's addresses.
+    // The route to an address of this host has that same address as its source. Such a peer counts only if it is
+    // another node, and uses another of the host's addresses.
     let is_on_this_host = source == peer.ip();
     let is_this_node = is_on_this_host && peer.port() == local_addr.port();
     let shares_address = is_on_this_host && source == local_addr.ip();
@@ -172,8 +173,11 @@ pub(crate) async fn follow_caller(
 pub(crate) async fn settle(node: &JoiningNode, route: Option<Route>) {
     let Some(Route(choice)) = route else { return };
     let Some((address, mut state)) = lock_unsettled(node).await else { return };
-    // A concurrent push/pull over another network may have changed the address in the meantime.
-    state.is_settled = state.switch(node, choice).await;
+
+    // Switch again, because a concurrent push/pull over another network may have changed the address in the meantime.
+    // If that fails, a later push/pull settles the address.
+    let has_switched = state.switch(node, choice).await;
+    state.is_settled = has_switched;
 
     let choice = &state.choice;
     if state.is_settled && choice.ip != address.initial_ip {

@@ -53,7 +53,8 @@ impl Attempts {
         lock(&self.state).absent_seeds.reported.iter().cloned().collect()
     }
 
-    /// Returns whether the seeds prove that none of a lone node's former peers is running.
+    /// Returns whether the seeds prove that none of a lone node's former peers is running. That requires that each dead
+    /// member was a seed, and that a search since the join has found all other seeds gone.
     pub(crate) fn are_peers_gone(&self, view: &View, count_refusals: bool) -> bool {
         let state = self.lock_and_decide();
 
@@ -63,10 +64,10 @@ impl Attempts {
             dead_members.all(|member| state.absent_seeds.seed_member_addrs.contains(&member.addr));
 
         // The results are cleared when the node joins, so any result is from a later search.
-        let has_searched =
+        let has_searched_since_join =
             state.has_seeds() && state.history.was_joined && state.seed_results().next().is_some();
         were_all_seeds
-            && has_searched
+            && has_searched_since_join
             && state.seed_results().all(|result| result.are_others_gone(count_refusals))
     }
 }
@@ -90,7 +91,8 @@ impl AttemptsState {
 
         let mut failures = SortedMap::new();
         for result in self.seed_results() {
-            // The name of a single replica disappears with it, so only a source without any address is at fault.
+            // A name that does not resolve is normal after its replica has stopped. Such failures therefore count only
+            // if the source has yielded no address at all.
             if result.listed_addrs.is_empty() {
                 failures.extend(result.failed_seeds.iter().cloned());
             }

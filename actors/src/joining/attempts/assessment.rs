@@ -69,6 +69,7 @@ impl AttemptsState {
             return JoinHealth::Starting;
         }
 
+        // If the seeds include this node, its own name resolves, and an unknown name only means that a seed is down.
         let has_unknown_name = self.seed_results().any(|result| result.unknown_names > 0);
         let is_listed_as_seed = self.knowledge.has_contact(Contact::Own);
         if has_unknown_name && !is_listed_as_seed { JoinHealth::NotInDns } else { self.seeds_down(core) }
@@ -80,6 +81,7 @@ impl AttemptsState {
         JoinHealth::SeedsDown(distinct_addrs.iter().copied().collect())
     }
 
+    /// Diagnoses a refusal as precisely as possible: a taken name, a setting that differs, or any other reason.
     fn health_of_refused_node(&self, view: &View) -> JoinHealth {
         let mut refusals: SortedMap<_, _> = self.all_results().flat_map(|result| result.refusals()).collect();
         // A seed that objects to the name has accepted all other settings.

@@ -140,13 +140,15 @@ impl Attempts {
 
         let mut state = self.lock_and_decide();
         if let Some(previous) = state.searches.get(&requester) {
+            // A seed that merely fails to respond this time has not withdrawn its refusal.
             result.keep_refusals(&previous.result, count_refusals);
         }
         state.searches.insert(requester, FinishedSearch { result, ended_at: now() });
         state.untried_sources.remove(&requester);
         state.searching_since.get_or_insert_with(now);
 
-        // After the first join, the decision is final, and needs no further knowledge.
+        // After the first join, the decision is final, and needs no further knowledge. The claim is updated last,
+        // because it depends on the seeds and the reports.
         if !state.history.was_joined {
             state.update_seeds(search_start, count_refusals);
             state.forget_outdated_reports(&view, count_refusals);
@@ -182,12 +184,15 @@ impl Attempts {
     /// find its cluster. `has_pending_checks` is true if the node's other readiness checks block such work.
     pub(crate) fn is_barred_from_work(&self, has_pending_checks: bool) -> bool {
         let state = self.lock_and_decide();
+        // A node that was never probed is not barred.
         let Some(decision_at_first_probe) = state.decision_at_first_probe else { return false };
         match state.decision {
-            // The node may be cut off, in which case its shared values keep it unready.
+            // A node that relies on its rejoin file may be cut off. Until it joins a peer, it works only if its other
+            // checks pass, such as those of its shared values.
             Decision::Found(Basis::RejoinFile) => has_pending_checks && !state.history.was_joined,
             Decision::Found(_) => false,
-            // A node without seeds loses its decision if an explicit join fails. It keeps its work if it was serving.
+            // The node has not found its cluster, which bars it. The exception is a node without seeds that was ready
+            // at the first probe, and has lost that decision through a failed explicit join. It keeps its work.
             _ => !decision_at_first_probe.is_found(),
         }
     }
@@ -305,7 +310,8 @@ impl AttemptsState {
             return;
         }
 
-        // One incomplete lookup can hide a refusal, so the wait restarts when the refusal ends.
+        // Time spent refused does not count towards giving up. Otherwise, one incomplete lookup that hides the refusal
+        // would make the node give up immediately.
         if self.decision == Decision::Refused {
             self.searching_since = Some(now());
         }
@@ -322,8 +328,9 @@ impl AttemptsState {
         }
     }
 
-    /// Returns the time until which the search counts towards giving up. A node does not give up while it waits to
-    /// found the cluster, or before it has repeated a failed lookup.
+    /// Returns the time until which the search counts towards giving up, which is usually now. The count stops at the
+    /// start of a claim, and at the start of a search with a failed lookup. A node therefore does not give up while it
+    /// waits to found the cluster, or before it has repeated that lookup.
     fn end_of_counted_search(&self) -> Instant {
         if let Some(claiming_since) = self.claiming_since
             && self.knowledge.founding_claim().is_some()
@@ -389,16 +396,19 @@ impl AttemptsState {
     /// Measures how long the group has had a claim to found the cluster. The latest search began at `search_start`.
     fn update_claim(&mut self, search_start: Instant) {
         let knows_all_seeds = self.untried_sources.iter().all(|source| *source == JoinRequester::REJOIN_FILE);
-        // A failed lookup alone does not restart the wait, which would otherwise never end with unreliable DNS.
+        let has_claim = knows_all_seeds && self.knowledge.founding_claim().is_some();
+
+        // A claim that is lost only through a failed lookup keeps its start. With unreliable DNS, the wait would
+        // otherwise never end.
         let is_excused_by_lookup =
             self.knowledge.has_contact(Contact::Unresolved) && !self.knowledge.is_group_refused();
-        if knows_all_seeds && self.knowledge.founding_claim().is_some() {
+        if has_claim {
             self.claiming_since.get_or_insert(search_start);
         } else if !is_excused_by_lookup {
             self.claiming_since = None;
         }
 
-        // The claim is confirmed only as far as every source has confirmed it.
+        // The claim is confirmed only as far as every source has confirmed it. Without a claim, the duration is zero.
         let confirmed_until = self.seed_searches().map(|search| search.ended_at).min().unwrap_or_else(now);
         let claim_start = self.claiming_since.unwrap_or(confirmed_until);
         self.knowledge.claimed_for = confirmed_until.saturating_duration_since(claim_start);

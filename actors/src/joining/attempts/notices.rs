@@ -42,6 +42,7 @@ impl Notice {
         }
 
         let notice = match health {
+            // A node has a *claim* to create the cluster if it reaches most seeds, or if all other seeds are gone.
             JoinHealth::Starting => match knowledge.founding_claim() {
                 Some(claim) if claim.basis == Basis::MostSeeds => Self::Founding(claim.wait),
                 Some(_) => Self::SeedsNotRunning,
@@ -59,6 +60,7 @@ impl Notice {
         Some(notice)
     }
 
+    /// Logs the notice. The warnings include the advice for `health`.
     pub(super) fn log(self, core: &Core, state: &JoinState, health: &JoinHealth) {
         let node = core.logs.node();
         let state = logs::text(state);

@@ -84,12 +84,14 @@ impl Attempts {
             state.history.had_peers = true;
             shared.core.record_contact(view.alive_count());
         }
-        // Without seeds, any peer makes up for a failed explicit join.
+        // Without a seed source, `seeds` holds the results of the latest explicit join. Any peer makes up for its
+        // failure.
         if has_peers && !state.has_seeds() {
             state.knowledge.seeds.clear();
         }
         drop(state);
 
+        // Each step takes the lock again, and releases it before it logs or notifies.
         self.update_withdrawal(shared);
         self.publish_reachability(&shared.core);
         self.log_notice(&shared.core, view);
@@ -148,6 +150,7 @@ impl Attempts {
         let mut state = self.lock_and_decide();
         let health = state.health(core, view);
         let Some(notice) = Notice::of(state.decision, &state.knowledge, &health, view) else { return };
+        // The notices explain only the first start.
         if state.history.was_joined {
             return;
         }
@@ -173,6 +176,8 @@ impl Attempts {
         if previous.as_ref() == Some(&join_state) {
             return;
         }
+
+        // Other parts of the node need to know whether it was ever ready.
         if join_state.is_ready() {
             core.is_established.store(true, Relaxed);
         }
@@ -234,8 +239,8 @@ impl AttemptsState {
             return JoinState::Joined;
         }
 
-        // The node is ready, but alone. Unless it is the first node of its cluster, it is presented like a node that
-        // has lost its peers. `was_joined` is what makes an `Alone` with failed seeds count as ready.
+        // The node is ready, but alone. `Alone` counts as ready only if no seed has failed, or if `was_joined` is set.
+        // So unless the node is the first of its cluster, that flag is set even if the node has never joined.
         let failed: Vec<_> = self.all_results().flat_map(|result| result.failed_seeds.clone()).collect();
         let is_first_node = matches!(basis, Basis::NoSeeds | Basis::MostSeeds)
             && failed.is_empty()
@@ -247,6 +252,7 @@ impl AttemptsState {
     /// Returns the state of a node that has not found its cluster. That is `Joining` while the outcome is still open,
     /// and otherwise `Alone` with the errors that keep the node from joining.
     fn unready_state(&self) -> JoinState {
+        // A report that is due keeps the node in `Joining`, but does not return it there from `Alone`.
         let awaits_first_report =
             self.knowledge.awaits_report && self.history.state == Some(JoinState::Joining);
         if self.knowledge.has_untried_source || awaits_first_report || self.is_founding() {

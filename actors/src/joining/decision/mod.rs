@@ -190,7 +190,8 @@ fn evaluate(knowledge: &Knowledge) -> Option<Decision> {
         return Some(Decision::Found(claim.basis));
     }
 
-    // A seed that hangs up may belong to the running cluster, so the node does not give up on it.
+    // The search ends after its period, except that a seed that hangs up may belong to the running cluster. A node that
+    // was a member before its restart then counts as having found the cluster, and any other node gives up.
     if knowledge.searched_for < SEARCH_PERIOD || knowledge.has_contact(Contact::HangsUp) {
         Some(Decision::Searching)
     } else if knowledge.former_members.is_empty() {
@@ -219,6 +220,16 @@ pub(crate) struct FoundingClaim {
     pub(crate) wait: Duration,
 }
 
+/// The numbers of seeds on which a [`FoundingClaim`] depends.
+struct SeedCounts {
+    total: usize,
+    /// This node, and the seeds that have admitted it.
+    reached: usize,
+    /// The seeds in the group: those that were reached, and those that can only dial this node.
+    held: usize,
+    gone: usize,
+}
+
 impl Knowledge {
     /// Returns the group's claim to found the cluster, if it has one.
     pub(crate) fn founding_claim(&self) -> Option<FoundingClaim> {
@@ -226,23 +237,7 @@ impl Knowledge {
             return None;
         }
 
-        // The addresses of former containers are silent, so the rejoin file counts only if the seeds cannot name
-        // the other nodes.
-        let uses_rejoin_file =
-            self.seeds.is_empty() || (self.seed_list == SeedList::Exact && self.is_only_seed());
-        let contacts = if uses_rejoin_file { &self.former_members } else { &self.seeds };
-        let count = |wanted| contacts.iter().filter(|contact| **contact == wanted).count();
-
-        // The group has `reached` the seeds that this node can dial. It also holds those that can only dial this node.
-        let mut total = contacts.len();
-        let mut reached = count(Contact::Own) + count(Contact::Admits);
-        if uses_rejoin_file {
-            // The file does not list this node.
-            total += 1;
-            reached += 1;
-        }
-        let held = reached + count(Contact::OneWay);
-
+        let SeedCounts { total, reached, held, gone } = self.count_seeds();
         if held * 2 > total {
             // The claim is immediate only if the list is complete, and the majority needs no one-way peers. A node that
             // cannot dial its peers may be the broken one, so it lets them found the cluster first.
@@ -252,10 +247,29 @@ impl Knowledge {
             return Some(FoundingClaim { basis: Basis::MostSeeds, wait });
         }
 
-        // Running peers would contact the group only if it is listed. Any other list may be misspelt or partial.
+        // Seeds that are gone prove nothing if the list may be misspelt or partial. The list is trusted if it includes
+        // the group, which running peers would then contact, or if the members in the rejoin file are gone too.
         let is_list_trusted = held > 0 || self.are_former_members_gone();
-        let are_others_gone = is_list_trusted && held + count(Contact::Gone) == total;
+        let are_others_gone = is_list_trusted && held + gone == total;
         are_others_gone.then_some(FoundingClaim { basis: Basis::OthersGone, wait: SEARCH_PERIOD })
+    }
+
+    /// Counts the seeds. If they cannot name another node, counts the members in the rejoin file instead. That file is
+    /// only the second choice, because the addresses of former containers stay silent.
+    fn count_seeds(&self) -> SeedCounts {
+        let uses_rejoin_file =
+            self.seeds.is_empty() || (self.seed_list == SeedList::Exact && self.is_only_seed());
+        let contacts = if uses_rejoin_file { &self.former_members } else { &self.seeds };
+        let count = |wanted| contacts.iter().filter(|contact| **contact == wanted).count();
+
+        let mut total = contacts.len();
+        let mut reached = count(Contact::Own) + count(Contact::Admits);
+        if uses_rejoin_file {
+            // The file does not list this node.
+            total += 1;
+            reached += 1;
+        }
+        SeedCounts { total, reached, held: reached + count(Contact::OneWay), gone: count(Contact::Gone) }
     }
 
     /// Returns how long the node waits to be found, if it has neither seeds nor a rejoin file to search with.

@@ -164,12 +164,16 @@ async fn search_repeatedly(
     let mut views = node.core.view.follow();
     let interval = source.interval.unwrap_or(node.core.config.discover_interval);
     let mut pace = SearchPace::new(interval, rng);
+
+    // A pause that is interrupted may be followed by another pause instead of a search. The result of the latest search
+    // then still applies.
     let mut is_search_due = true;
     let mut is_name_taken = false;
 
     loop {
         // The node may have left during the pause.
         if is_search_due && Progress::of(&views.see()) != Progress::Left {
+            // Meanwhile, a searching node asks a few other members whether they have found the cluster.
             let search = search_once(node, source, requester);
             (is_name_taken, ()) = tokio::join!(search, join::check_members(node));
         }
@@ -185,12 +189,14 @@ async fn pause_between_searches(
     pace: &mut SearchPace,
     is_name_taken: bool,
 ) -> bool {
-    // Peers do not prove that the node has found its cluster, because they may be looking for the same seeds. The
-    // node then keeps searching often, like a node that is refused.
+    // `Progress::Joined` only means that the node has peers, which may all be looking for the same seeds.
     let progress = Progress::of(&views.see());
     let is_searching_with_peers = progress == Progress::Joined && node.attempts.is_searching();
+
+    // `Progress::Refused` selects the short pauses. They apply to any node that has not reached the real cluster.
     let needs_short_pause = is_searching_with_peers || (is_name_taken && progress != Progress::Left);
-    let next_pause = pace.pause(if needs_short_pause { Progress::Refused } else { progress });
+    let progress_for_pace = if needs_short_pause { Progress::Refused } else { progress };
+    let next_pause = pace.pause(progress_for_pace);
 
     let progress_change = views.until(|view| Progress::of(view) != progress);
     let Some(pause) = next_pause else {
@@ -223,6 +229,7 @@ async fn search_once(node: &Arc<JoiningNode>, source: &RunningSource, requester:
         }
     };
 
+    // The rejoin file yields no seed strings, because its members are joined by name and address.
     let outcome = match &source.seeds {
         SourceSeeds::Snapshot(peers) => {
             let peers: Vec<_> =
@@ -236,6 +243,8 @@ async fn search_once(node: &Arc<JoiningNode>, source: &RunningSource, requester:
         }
         SourceSeeds::Fixed(_) | SourceSeeds::Thread(_) => {
             let (outcome, addrs) = join::join_and_list_addrs(node.clone(), seeds, requester).await;
+
+            // Tell the watch which members are seeds, so that it notices when they are lost.
             let reached = match &outcome {
                 Ok(joined) => joined.reached.as_slice(),
                 Err(_) => &[],

@@ -126,7 +126,8 @@ impl SeedWatch {
                 let Some(addr) = *former_peer.borrow_and_update() else { return };
 
                 let view = node.core.view();
-                if self.includes_local_node(&view) && !view.has_met_peers() && !view.local().state.is_gone() {
+                let is_lone_seed = self.includes_local_node(&view) && !view.has_met_peers();
+                if is_lone_seed && !view.local().state.is_gone() {
                     join(addr).await;
                 }
             }
