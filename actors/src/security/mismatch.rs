@@ -120,6 +120,7 @@ pub(crate) fn refused(
 ) {
     core.counters.count_drop(DropReason::refused(refusal));
 
+    // Two refusals have details: the versions of both nodes, or the address of the member that holds the name.
     let version_difference = match (refusal, peer_versions) {
         (Refusal::Version, Some(peer_versions)) => {
             let local_versions = core.view.borrow().local().versions;
@@ -132,7 +133,8 @@ pub(crate) fn refused(
         if is_name_taken { core.view.borrow().get(peer.name()).map(|member| member.addr) } else { None };
     let reason = logs::text(refusal);
 
-    // The source port of a link is not the peer's own port. The list of refused peers shows 0 as unknown.
+    // Add the peer to the list of refused peers. The source port of a link is not the peer's own port, so it is listed
+    // as 0, which means unknown.
     let is_link = peer_versions.is_none();
     let listed_port = if is_link { 0 } else { addr.port() };
     let listed_peer = Subject::node(peer, SocketAddr::new(addr.ip(), listed_port));

@@ -171,6 +171,8 @@ fn restore(
     configured: Option<Keyring>,
     node: &str,
 ) -> Result<Keyring, String> {
+    // The application may hold a clone of the configured keyring, so that keyring is reused, and receives the stored
+    // keys at the end. Without one, the stored primary key counts as the configured key.
     let keyring = configured.unwrap_or_else(|| Keyring::new(stored_keys.primary().clone()));
     let configured_key = keyring.keys().primary().clone();
     let configured_id = configured_key.id();

@@ -234,6 +234,7 @@ impl Keyring {
     /// Applies `edit` to a copy of the keys, saves that copy to the keyring file, and only then puts it to use.
     fn change(&self, edit: impl FnOnce(&mut Keys) -> Result<(), KeyError>) -> Result<(), KeyError> {
         let state = self.state();
+        // This lock is held to the end, even without a file, so that concurrent changes cannot overwrite each other.
         let mut file = lock(&state.file);
         let old_keys = self.keys().clone();
         let mut new_keys = old_keys.clone();
@@ -447,9 +448,9 @@ impl Credentials {
 
     /// Returns true if applying `command` would undo a manual key or label rotation on this node.
     ///
-    /// During a manual rotation, the operator may configure a key or label for incoming traffic only. This
-    /// node has then completed more steps of the rotation than its peers. A command that switches back to
-    /// that key or label would undo those steps.
+    /// In such a rotation, the operator configures the new value for outgoing traffic, and keeps the old value for
+    /// incoming traffic only. This node is then ahead of the peers that still send the old value, and must not follow a
+    /// command that switches back to it.
     pub(crate) fn is_ahead_of(&self, command: &RotationCommand) -> bool {
         match command {
             RotationCommand::Use(id) => {
@@ -459,6 +460,7 @@ impl Credentials {
                 keys.find(*id).is_some() && !keys.has_travelled(*id)
             }
             RotationCommand::Say(label) => {
+                // The operator has configured `label` as accepted only, and no rotation has overridden that since.
                 let has_configured_label = lock(&self.current).labels.own == self.configured.own;
                 has_configured_label && self.configured.accepted.contains(label)
             }
@@ -469,7 +471,7 @@ impl Credentials {
     /// Applies a rotation command. The keyring file, if any, is written before this function returns.
     ///
     /// # Errors
-    /// Returns a description of the failure, in which case nothing has changed.
+    /// Returns a description of the failure, in which case the keys and labels are unchanged.
     pub(crate) async fn apply(&self, command: &RotationCommand) -> Result<(), String> {
         // A command that has no effect cannot conflict with another rotation.
         if self.already_uses(command) {
@@ -478,6 +480,7 @@ impl Credentials {
 
         // This fails if a rotation to another key or label is in progress.
         self.rotations().begin(command, now())?;
+        // After a failure, the rotation stays in progress until it is retried or times out.
         self.execute(command).await?;
         self.rotations().applied(command);
         Ok(())

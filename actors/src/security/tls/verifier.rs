@@ -99,6 +99,7 @@ impl ServerCertVerifier for ClusterVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let verified = self.dialled.verify_server_cert(end_entity, intermediates, name, ocsp, now)?;
+        // The standard verifier has checked the name too, but accepts wildcards.
         self.check_name(end_entity)?;
         Ok(verified)
     }
