@@ -118,7 +118,8 @@ impl Reachability {
         self.members = self.reachable + view.count(MemberState::Suspect) + view.count(MemberState::Dead);
     }
 
-    /// Applies a membership event. Returns whether it has revealed a partition, or the return of a lost member.
+    /// Applies a membership event. The result shows whether the event has revealed a partition, and whether a lost
+    /// member has returned.
     pub(crate) fn apply_event(
         &mut self,
         event: &MemberEvent,
@@ -135,9 +136,9 @@ impl Reachability {
 
         let was_lost_since = self.update_lost_members(event, view, now);
 
-        let had_half = self.has_half();
+        let had_half = self.has_at_least_half();
         self.count_members(view);
-        let has_become_minority = had_half && !self.has_half();
+        let has_become_minority = had_half && !self.has_at_least_half();
         let partitioned_since = has_become_minority.then(|| self.last_response_of_lost_members());
         ReachabilityChange { partitioned_since, was_lost_since }
     }
@@ -211,7 +212,7 @@ impl Reachability {
     }
 
     /// Returns whether at least half of the members are reachable.
-    fn has_half(&self) -> bool {
+    fn has_at_least_half(&self) -> bool {
         2 * self.reachable >= self.members
     }
 
@@ -233,7 +234,7 @@ impl Reachability {
             Some(previous) => previous.priority.saturating_add(MINORITY_PENALTY),
         };
 
-        let is_on_majority_side = self.has_half() && self.has_had_contact_since(previous);
+        let is_on_majority_side = self.has_at_least_half() && self.has_had_contact_since(previous);
         let initial = if is_on_majority_side { majority } else { minority };
         Priorities { initial, minority }
     }
@@ -242,8 +243,8 @@ impl Reachability {
     /// unresponsive. Without such a response, this node is partitioned, even though its membership view does not
     /// show that yet.
     ///
-    /// Always returns `true` if there are at most two members. Also returns `true` if the time at which the
-    /// claim's node became unresponsive is unknown.
+    /// Always returns `true` if there are at most two members, because no other peer could respond then. Also
+    /// returns `true` if the time at which the claim's node became unresponsive is unknown.
     fn has_had_contact_since(&self, previous: Option<&EndedClaim>) -> bool {
         if self.members <= 2 {
             return true;
@@ -305,7 +306,7 @@ impl EndedClaims {
         let mut end_times: Vec<Instant> = self.by_key.values().map(|claim| claim.ended_at).collect();
         let (_, median, _) = end_times.select_nth_unstable(MAX_ENDED / 2);
 
-        // The count matters if many claims ended at the median time.
+        // Many claims may have ended exactly at the median time, and no more than half must be evicted.
         let mut left_to_evict = MAX_ENDED / 2;
         self.by_key.retain(|_, claim| {
             if claim.ended_at > *median || left_to_evict == 0 {
@@ -317,7 +318,8 @@ impl EndedClaims {
     }
 
     /// Stores an ended claim that a peer has reported. Does nothing if a claim with an equal or lower
-    /// priority number is already stored for `key`.
+    /// priority number is already stored for `key`, because the numbers decrease with each successor on the
+    /// majority side.
     pub(crate) fn learn(&mut self, key: ClaimKey, ended: EndedClaim) {
         if self.get(&key).is_none_or(|known| ended.priority < known.priority) {
             self.record_end(key, ended);

@@ -35,6 +35,7 @@ use super::availability;
 use super::entry::Ended;
 use super::inner::Inner;
 use super::replica::{NodeVersion, Transition, Update};
+use super::state::State;
 
 mod broadcast;
 mod known;
@@ -149,6 +150,7 @@ impl Drop for ShutdownGuard {
         let local_actors = std::mem::take(&mut state.local_actors);
         drop(state);
 
+        // No task may keep waiting for a startup that will never finish.
         self.inner.has_started_up.send_replace(true);
         self.inner.is_complete.send_replace(true);
         drop(end_waiters);
@@ -209,6 +211,12 @@ struct ReturnedMember {
     id: NodeId,
     /// When contact was lost. If several members have returned since the last tick, this is the earliest time.
     lost_since: Instant,
+}
+
+/// The members whose entries this node may lack.
+struct OutdatedMembers {
+    incomplete: Vec<NodeId>,
+    unconfirmed: Vec<NodeId>,
 }
 
 /// What this node must remember about a [`Pull`] in order to apply the response.
@@ -293,7 +301,7 @@ impl Exchange {
         let has_startup_timed_out = self.ticks >= STARTUP_TICKS;
         let is_done_joining = || self.ticks > 1 && node.join_state().is_ready();
         if is_alone && (has_startup_timed_out || is_done_joining()) {
-            self.mark_complete();
+            self.try_mark_complete();
         }
         if has_startup_timed_out {
             set_flag(&inner.has_started_up);
@@ -306,8 +314,10 @@ impl Exchange {
         if self.is_pulling {
             return;
         }
-        // No request is in flight, so any earlier attempt is over. A new attempt needs contact with the peers.
+        // No request is in flight, so any earlier attempt is over.
         self.is_catching_up = false;
+
+        // An attempt needs contact with the peers. `is_up_to_date` comes first, because it records a loss of contact.
         if inner.is_up_to_date() || !inner.is_in_touch() {
             return;
         }
@@ -330,8 +340,8 @@ impl Exchange {
     }
 
     /// Records that this node has received the registry entries of all peers, and wakes the tasks that are waiting
-    /// for those entries.
-    fn mark_complete(&self) {
+    /// for those entries. Does nothing until the entries of all members are visible.
+    fn try_mark_complete(&self) {
         let Some(inner) = self.inner.upgrade() else { return };
         // While a claim is not visible yet, its name would appear to be free. A later tick completes the registry.
         if !inner.read().registry.shows_all_members() {
@@ -363,37 +373,50 @@ impl Exchange {
         let lacks_nothing = incomplete.is_empty() && unconfirmed.is_empty();
         if !is_complete && lacks_nothing && state.registry.member_count() > 1 {
             drop(state);
-            self.mark_complete();
+            self.try_mark_complete();
             return;
         }
 
-        // An unconfirmed member alone causes no pull at first, because it usually announces its entries itself.
         let covers_all_nodes = !is_complete || newer_peer.is_some();
+        let planned =
+            self.plan_pull(&state, OutdatedMembers { incomplete, unconfirmed }, newer_peer, covers_all_nodes);
+        drop(state);
+
+        if let Some((request, pending)) = planned {
+            self.send_pull(&node, request, pending, ctx);
+        }
+    }
+
+    /// Decides which entries to request from which peer. Returns `None` if no pull is needed yet, or if there is no
+    /// peer to ask.
+    fn plan_pull(
+        &self,
+        state: &State,
+        OutdatedMembers { incomplete, unconfirmed }: OutdatedMembers,
+        newer_peer: Option<&NodeId>,
+        covers_all_nodes: bool,
+    ) -> Option<(Pull, PendingPull)> {
+        // An unconfirmed member alone causes no pull at first, because it usually announces its entries itself.
         let is_announcement_overdue = self.unconfirmed_ticks >= ANNOUNCE_TICKS;
         let needs_pull = covers_all_nodes || !incomplete.is_empty() || is_announcement_overdue;
         if !needs_pull {
-            return;
+            return None;
         }
 
         // Members that are known to lack changes take precedence over those that are only unconfirmed.
         let outdated = if incomplete.is_empty() { &unconfirmed } else { &incomplete };
-        let Some(peer) = newer_peer.or_else(|| self.choose_peer(&state.id, outdated)).cloned() else {
-            return;
-        };
+        let peer = newer_peer.or_else(|| self.choose_peer(&state.id, outdated))?.clone();
 
-        let known = if covers_all_nodes {
-            state.registry.all_versions()
+        let (known, members_to_confirm) = if covers_all_nodes {
+            (state.registry.all_versions(), unconfirmed)
         } else {
-            state.registry.versions_of(outdated)
+            (state.registry.versions_of(outdated), outdated.clone())
         };
-        // A response that covers all nodes also covers the unconfirmed nodes.
-        let members_to_confirm = if covers_all_nodes { unconfirmed } else { outdated.clone() };
         let announced_version = state.registry.announced_version(&peer);
-        drop(state);
 
         let request = Pull { known, of_all: covers_all_nodes };
         let pending = PendingPull { peer, announced_version, members_to_confirm };
-        self.send_pull(&node, request, pending, ctx);
+        Some((request, pending))
     }
 
     /// Chooses the peer for a pull. The choice varies by node and by tick, so that not all nodes pull from the same
@@ -410,6 +433,8 @@ impl Exchange {
         ctx.spawn(response.map(move |response, this, ctx| this.on_pull_response(&pending, response, ctx)));
     }
 
+    /// Applies the response to a pull. The next pull follows immediately only if this one has made progress, by
+    /// changing the registry or by confirming the peer. Otherwise the next tick retries.
     fn on_pull_response(
         &mut self,
         pull: &PendingPull,
@@ -418,6 +443,7 @@ impl Exchange {
     ) {
         self.is_pulling = false;
         let Some(inner) = self.inner.upgrade() else { return };
+        // This must be read before the response confirms the peer.
         let was_unconfirmed = inner.read().registry.unconfirmed().contains(&pull.peer);
 
         match response {
@@ -430,7 +456,7 @@ impl Exchange {
                     // Fetch the next page from the same peer.
                     self.pull(Some(&pull.peer), ctx);
                 } else if was_unconfirmed {
-                    // Try another peer without waiting for the next tick.
+                    // The peer lacks the remaining entries too, so try another peer.
                     self.pull(None, ctx);
                 }
             }
@@ -472,6 +498,7 @@ fn clear_flag(flag: &watch::Sender<bool>) {
     flag.send_if_modified(|is_set| std::mem::replace(is_set, false));
 }
 
+/// Notifies the extensions that this node has reconnected, and records that it has all changes again.
 fn finish_catch_up(inner: &Inner) {
     inner.read().report_transition(&Transition::Reconnected);
     inner.is_behind.store(false, Relaxed);
@@ -524,6 +551,8 @@ impl Handler<MemberEvent> for Exchange {
 
         let Some(view) = inner.node.upgrade().map(|node| node.view()) else { return };
         let change = inner.write().reachability.apply_event(&event, &view, now);
+
+        // A lost member has returned, and each side may have missed the other's changes.
         if let Some(lost_since) = change.was_lost_since
             && let Some(member) = event.member()
         {
@@ -537,6 +566,8 @@ impl Handler<MemberEvent> for Exchange {
             report_if_reconnected(&inner, member);
         }
         apply_member_event(&inner, &event, &local_id, now);
+
+        // The claims that this node has made on the minority side of a partition must lose to the majority's.
         if let Some(since) = change.partitioned_since {
             inner.renumber_claims(since);
         }
@@ -549,6 +580,8 @@ impl Handler<MemberEvent> for Exchange {
 }
 
 impl Exchange {
+    /// Makes the next tick ask `member` for the ended claims. That one request also covers the time for which any
+    /// other returned member was lost.
     fn record_return(&mut self, member: &NodeId, mut lost_since: Instant) {
         if let Some(earlier) = &self.returned_member {
             lost_since = lost_since.min(earlier.lost_since);

@@ -65,7 +65,8 @@ impl Inner {
         }
     }
 
-    /// Checks that a KIND identifies a single type on this node, because peers look up actors by KIND.
+    /// Checks that a KIND identifies a single type on this node, because peers look up actors by KIND. The first
+    /// call for a KIND records `M` as its type.
     pub(crate) fn check_type<M: PeerMessage>(&self) -> Result<(), ServicesError> {
         let new_type = MessageType::of::<M>();
         let mut types = lock(&self.types);
@@ -269,6 +270,7 @@ fn register_claim_again(
     let new_number = state.registry.version(&state.id) + 1;
     let new_handler = actor.claim.as_ref().map(|claim| (claim.serve)(node, new_number));
     let Some(Ok(new_handler)) = new_handler else {
+        // The node has stopped, so the registration ends.
         removed.push(actor);
         return;
     };
@@ -290,6 +292,7 @@ fn superseded_claim(state: &State, (name, kind): &ClaimKey, ended: &EndedClaim) 
     let claimed_at = actor.claim.as_ref()?.claimed_at;
     let Role::Claim(priority) = entry.record.role else { return None };
 
+    // The end time comes from a peer and is inexact, so a short overlap may be an ordinary succession.
     let has_overlapped = ended.ended_at.saturating_duration_since(claimed_at) > END_TIME_TOLERANCE;
     let would_have_lost = priority > ended.priority;
     (has_overlapped && would_have_lost).then_some(entry.number)

@@ -75,6 +75,7 @@ impl Registration {
         Self::register(inner, record, actor, ownership, &*serve)
     }
 
+    /// Checks that the entry is allowed, installs the actor's handler with `serve`, and adds the entry.
     fn register(
         inner: &Arc<Inner>,
         mut record: Record,
@@ -151,7 +152,11 @@ impl Drop for Registration {
 /// Whether other actors may use the name of a new registration too.
 enum Ownership<'a> {
     Shared,
-    Exclusive { needs_majority: bool, serve: &'a Arc<ServeClaim> },
+    /// The claim keeps `serve`, because a partition may force it to register again under a new number.
+    Exclusive {
+        needs_majority: bool,
+        serve: &'a Arc<ServeClaim>,
+    },
 }
 
 /// Checks the name and the label of a new entry.
@@ -187,6 +192,7 @@ fn prepare_claim(
     if let Some(holder) = state.holder(&key) {
         return Err(ServicesError::Taken(holder.clone()));
     }
+    // Until the entries of all members have arrived and are visible, the name may only appear to be free.
     if !*inner.is_complete.borrow() || !state.registry.shows_all_members() {
         return Err(ServicesError::NotReady);
     }

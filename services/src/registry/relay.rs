@@ -53,7 +53,8 @@ impl<M: PeerMessage<Result: Send>> Forwarder<M> for NameForwarder<M> {
         format!("{:?}", self.timeout)
     }
 
-    /// If the message is dropped, a sender that waits for the result gets `MailboxError::Closed`.
+    /// Chooses an actor, and returns the future that queues the message for it. Without an actor, the message is
+    /// dropped, and a sender that waits for the result gets `MailboxError::Closed`.
     fn forward(&mut self, Relayed { msg, reply, sent_at }: Relayed<M>) -> Option<Waiting> {
         let losses = self.losses.clone();
         let service = match Service::find(&self.services, &losses.name, Choice::Any) {

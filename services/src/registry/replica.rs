@@ -143,7 +143,8 @@ impl Registry {
         self.size.total
     }
 
-    /// Returns whether this node may register another entry.
+    /// Returns whether this node may register another entry. Claims and the library's own entries have a
+    /// reserve beyond the limit.
     pub(crate) fn has_capacity_for(&self, record: &Record) -> bool {
         let size = Size::of(record);
         self.size.total + size.total <= self.max_bytes || self.size.has_reserve_for(size, self.max_bytes)
@@ -205,6 +206,7 @@ impl Registry {
         copy.version += 1;
         let version = copy.version;
 
+        // A peer that is further behind than the log reaches gets a snapshot of the entries instead.
         let max_log_len = MIN_LOG_LEN + copy.entries.len();
         copy.log.push_back(change.clone());
         while copy.log.len() > max_log_len {
@@ -221,7 +223,7 @@ impl Registry {
     fn add(&mut self, node: &NodeId, number: u64, mut record: Record, events: &mut Vec<Event>) {
         let Some(copy) = self.nodes.get_mut(node) else { return };
         let size = Size::of(&record);
-        // A single node must not exceed the size limit of the whole registry.
+        // A single node must not exceed the size limit of the whole registry, apart from the reserves.
         let has_capacity =
             copy.size.total <= self.max_bytes || copy.size.has_reserve_for(size, self.max_bytes);
         // The entry may already have arrived in a page of a snapshot.
@@ -248,6 +250,7 @@ impl Registry {
             self.size += size;
         }
 
+        // Beyond the boundary, the entry is listed later, together with the other entries of its node.
         if copy.listed.includes(number) {
             self.list(entry, events);
         }
@@ -268,7 +271,7 @@ impl Registry {
         }
     }
 
-    /// Makes an entry visible, or hides it if it is a claim that loses to another claim.
+    /// Makes an entry visible. A claim competes with the visible claim of its name, and the loser is hidden.
     fn list(&mut self, entry: Arc<Entry>, events: &mut Vec<Event>) {
         if entry.record.is_claim()
             && let Some(holder) = self.claim(entry.name(), entry.kind()).cloned()
@@ -287,7 +290,8 @@ impl Registry {
 
     /// Returns whether the claim `challenger` replaces the visible claim `holder`.
     fn wins_against(&self, challenger: &Entry, holder: &Entry) -> bool {
-        // The copy of a node that has returned may be stale, so its claim waits until the copy is confirmed.
+        // The copy of a node that has returned may be stale. Until the copy is confirmed, its claims replace no other
+        // claim, and lose to any confirmed claim.
         if !self.is_confirmed(&challenger.node) {
             return false;
         }

@@ -213,16 +213,21 @@ impl State {
                 if let Event::Down(entry, Ended::Replaced) = &event
                     && entry.node == self.id
                 {
-                    if let Some(actor) = self.local_actors.remove(&entry.number) {
-                        actor.registration.end(Ended::Replaced);
-                        removed.push(actor);
-                    }
-                    self.registry.change_local(&self.id, Change::Down(entry.number), &mut events);
+                    self.withdraw_lost_claim(entry.number, &mut removed, &mut events);
                 }
                 self.notify(&event);
             }
         }
         removed
+    }
+
+    /// Ends the registration of a local claim that has lost, and adds its actor to `removed`.
+    fn withdraw_lost_claim(&mut self, number: u64, removed: &mut Vec<LocalActor>, events: &mut Vec<Event>) {
+        if let Some(actor) = self.local_actors.remove(&number) {
+            actor.registration.end(Ended::Replaced);
+            removed.push(actor);
+        }
+        self.registry.change_local(&self.id, Change::Down(number), events);
     }
 
     /// Notifies the extensions of a change to the membership.
@@ -259,6 +264,7 @@ impl State {
             None => None,
         };
 
+        // The channel is unused if the reason is known, but both cases must return the same type of future.
         let (sender, receiver) = oneshot::channel();
         if known_reason.is_none() {
             let waiters = self.end_waiters.entry((entry.node.clone(), entry.number)).or_default();
@@ -321,12 +327,8 @@ impl State {
 
     /// Passes an event to the observers of its entry. The entry's role and KIND determine who they are.
     fn notify(&mut self, event: &Event) {
-        if let Event::Down(entry, reason) = event
-            && let Some(waiters) = self.end_waiters.remove(&(entry.node.clone(), entry.number))
-        {
-            for waiter in waiters {
-                let _ = waiter.send(*reason);
-            }
+        if let Event::Down(entry, reason) = event {
+            self.wake_end_waiters(entry, *reason);
         }
 
         let (Event::Up(entry) | Event::Down(entry, _)) = event;
@@ -354,6 +356,13 @@ impl State {
                 self.watchers.notify(entry, &event.clone().into());
             }
             Role::Actor | Role::Subscriber => self.watchers.notify(entry, &event.clone().into()),
+        }
+    }
+
+    fn wake_end_waiters(&mut self, entry: &Entry, reason: Ended) {
+        let Some(waiters) = self.end_waiters.remove(&(entry.node.clone(), entry.number)) else { return };
+        for waiter in waiters {
+            let _ = waiter.send(reason);
         }
     }
 

@@ -141,9 +141,9 @@ async fn confirm_with_retries(inner: &Inner, peer: &Peer, version: u64, deadline
 
 /// Asks a peer whether it has applied the local changes up to `version`.
 async fn has_changes(inner: &Inner, peer: &Peer, version: u64, timeout: Duration) -> Result<bool, AskError> {
-    match peer.ask(&HasChanges(version), timeout).await {
-        Err(error) if error == NO_HANDLER => {}
-        response => return response,
+    let response = peer.ask(&HasChanges(version), timeout).await;
+    if response != Err(NO_HANDLER) {
+        return response;
     }
 
     // Older releases have no handler for `HasChanges`. They do handle `Pull`, and return an update only if they have

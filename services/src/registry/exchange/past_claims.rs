@@ -89,7 +89,7 @@ impl Exchange {
         let fetch = fetch_claims(inner, peer, max_age).into_actor(self);
         ctx.spawn(fetch.map(move |(), this, _| {
             if since.is_none() {
-                this.mark_complete();
+                this.try_mark_complete();
             }
         }));
     }

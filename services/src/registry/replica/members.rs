@@ -87,6 +87,7 @@ impl Registry {
         copy.is_present = true;
         self.size += copy.size;
         let transition = match copy.absence_reason.take() {
+            // The same instance was declared dead, so it has kept running without this node.
             Some(Ended::NodeDead) => Transition::Reconnected,
             _ => Transition::Joined,
         };
@@ -172,7 +173,8 @@ impl Registry {
         let target = if is_present { Boundary::ALL } else { Boundary::NONE };
         let entries = copy.listed.move_towards(target, &copy.entries);
         if !is_present {
-            // An unlisted entry has ended, so watchers no longer regard it as unreachable.
+            // An unlisted entry has ended, so watchers no longer regard it as unreachable. `min` yields the entries
+            // that are within both boundaries.
             copy.reported_unreachable = copy.reported_unreachable.min(copy.listed);
         }
 
@@ -224,7 +226,8 @@ impl Registry {
         self.transitions.truncate(earlier_transitions);
     }
 
-    /// Drops the entries of the nodes that have been dead or departed for longer than `RETENTION`.
+    /// Drops the entries of the nodes that have been dead or departed for longer than `RETENTION`, and the interned
+    /// KINDs that no entry uses.
     pub(crate) fn forget_expired(&mut self, now: Instant) {
         self.nodes.retain(|_, copy| {
             if copy.is_present {
@@ -232,8 +235,9 @@ impl Registry {
             }
             // A node that has never been a member counts as absent from the first check onwards.
             let absent_since = *copy.absent_since.get_or_insert(now);
-            let is_needed =
-                now.saturating_duration_since(absent_since) < RETENTION || copy.listed != Boundary::NONE;
+            let may_return = now.saturating_duration_since(absent_since) < RETENTION;
+            let is_being_unlisted = copy.listed != Boundary::NONE;
+            let is_needed = may_return || is_being_unlisted;
             if !is_needed {
                 self.garbage.push(std::mem::take(copy));
             }

@@ -115,7 +115,7 @@ impl Registry {
     ) -> bool {
         let max_non_member_bytes = self.max_bytes / NON_MEMBER_DIVISOR;
         // Without room for a copy, a pull would be pointless too.
-        let Some(copy) = self.copy_of(node) else { return true };
+        let Some(copy) = self.get_or_create_copy(node) else { return true };
         let last = first.saturating_add(changes.len() as u64).saturating_sub(1);
         copy.announced_version = copy.announced_version.max(last);
 
@@ -144,7 +144,7 @@ impl Registry {
 
     /// Returns the local copy of a node's entries, and creates the copy if necessary. Returns `None` if the
     /// registry already stores too many copies for unknown nodes.
-    fn copy_of(&mut self, node: &NodeId) -> Option<&mut NodeEntries> {
+    fn get_or_create_copy(&mut self, node: &NodeId) -> Option<&mut NodeEntries> {
         if !self.nodes.contains_key(node) && self.nodes.len() >= 2 * self.member_count() + MAX_UNKNOWN_NODES {
             return None;
         }
@@ -182,14 +182,11 @@ impl Registry {
         is_last_page: bool,
         events: &mut Vec<Event>,
     ) {
-        // Entry numbers must increase, both within the page and relative to the previous page.
-        let numbers = std::iter::once(after).chain(entries.iter().map(|(number, _)| *number));
-        let is_ascending = numbers.is_sorted_by(|previous, next| previous < next);
-        if !is_ascending || version > MAX_VERSION {
+        if !is_valid_page(version, after, &entries) {
             return;
         }
 
-        let Some(copy) = self.copy_of(node) else { return };
+        let Some(copy) = self.get_or_create_copy(node) else { return };
         let is_first_page = after == 0 && copy.snapshot_cursor.is_none() && version > copy.version;
         let is_next_page = copy.snapshot_cursor == Some(after) && version >= copy.version;
         if !is_first_page && !is_next_page {
@@ -204,9 +201,11 @@ impl Registry {
         }
         copy.announced_version = copy.announced_version.max(version);
 
+        // The cursor must move first, because it limits the range in which `missing_from_page` looks.
         let last_number = entries.last().map_or(after, |(number, _)| *number);
         copy.snapshot_cursor = if is_last_page { None } else { Some(last_number) };
         let ended = copy.missing_from_page(after, &entries);
+
         // A page may end any number of entries, but one step removes only a slice of them. The next pull fetches the
         // rest of the page again.
         if let Some(&last_ended) = ended.get(SLICE - 1) {
@@ -246,7 +245,7 @@ impl Registry {
     pub(crate) fn record_digest(&mut self, digest: &[NodeVersion]) -> bool {
         let mut is_behind = false;
         for reported in digest {
-            let Some(copy) = self.copy_of(&reported.id()) else { continue };
+            let Some(copy) = self.get_or_create_copy(&reported.id()) else { continue };
             copy.announced_version = copy.announced_version.max(reported.version);
             is_behind |= copy.is_incomplete();
         }
@@ -296,7 +295,8 @@ impl Registry {
     /// Records that `node` has sent all its entries in response to a pull request.
     ///
     /// `announced_version` is the highest version announced for those entries at the time of the request. If the node
-    /// sent a lower version, the announcement was wrong and is discarded.
+    /// sent a lower version, the announcement was wrong and is discarded. A newer announcement that has arrived since
+    /// the request is kept.
     pub(crate) fn record_final_response(&mut self, node: &NodeId, announced_version: u64) {
         if let Some(copy) = self.nodes.get_mut(node)
             && copy.announced_version == announced_version
@@ -387,6 +387,7 @@ impl NodeEntries {
     /// Returns the next update for a peer's copy that has the given version and snapshot cursor. The update is limited
     /// to about `max_bytes` bytes, but always includes at least one change or entry.
     fn next_payload(&self, peer_version: u64, peer_cursor: Option<u64>, max_bytes: usize) -> UpdatePayload {
+        // Changes are preferred, unless the peer is in the middle of a snapshot or the log is too short.
         if peer_cursor.is_none()
             && let Some(changes) = self.page_of_changes(peer_version + 1, max_bytes)
         {
@@ -412,6 +413,13 @@ impl NodeEntries {
     fn entries_above(&self, number: u64) -> impl Iterator<Item = (&u64, &Arc<Entry>)> {
         self.entries.range((Excluded(number), Unbounded))
     }
+}
+
+/// Returns whether a page's version is plausible, and its registration numbers increase from `after` onwards.
+fn is_valid_page(version: u64, after: u64, entries: &[(u64, Record)]) -> bool {
+    let numbers = std::iter::once(after).chain(entries.iter().map(|(number, _)| *number));
+    let is_ascending = numbers.is_sorted_by(|previous, next| previous < next);
+    is_ascending && version <= MAX_VERSION
 }
 
 /// Collects items from the start of `items` until their total size reaches `max_bytes`. The last item may
