@@ -108,6 +108,7 @@ impl CatchUpTask {
         while let Some(node) = node.upgrade()
             && let Some(batch_sent) = self.replay_batch(&node)
         {
+            // This task must not keep the node running.
             drop(node);
             // When this completes, all earlier messages have either arrived or failed.
             let _ = batch_sent.await;
@@ -172,12 +173,15 @@ impl CatchUpTask {
             return None;
         }
         let mut next_number = destination.catch_up.as_ref()?.next_number?;
+
+        // The hub retains only the messages that arrive after this request.
         state.send_keeps_last(node, index).ok()?;
 
         // Report the messages that are no longer buffered as missed.
         let oldest_buffered = state.oldest_buffered_number();
         if next_number < oldest_buffered {
             let delivery = state.send_notice(node, index, oldest_buffered - 1).ok()?;
+            // Only the notice at the end of the batch is awaited.
             drop(delivery);
             next_number = oldest_buffered;
         }
@@ -186,6 +190,7 @@ impl CatchUpTask {
         let queued = queue_batch(state, node, index, &mut next_number);
         let notice = state.send_notice(node, index, next_number - 1).ok();
 
+        // If the notice could not be queued, it stays due.
         let destination = &mut state.destinations[index];
         destination.needs_notice = notice.is_none();
         destination.may_have_lost = notice.is_none();
@@ -198,6 +203,8 @@ impl CatchUpTask {
         if let Some(catch_up) = &mut destination.catch_up {
             catch_up.next_number = Some(next_number);
         }
+
+        // After an incomplete batch, the task ends, and the next tick starts another.
         if queued.is_ok() { notice } else { None }
     }
 }
@@ -211,6 +218,7 @@ fn set_starting_point(
     hub_age: Option<Duration>,
 ) {
     let mut first_live_number = state.destinations[index].first_number;
+    // Sequence numbers begin at 1, so this allows any message.
     let mut oldest_allowed = 1;
 
     if let Some(hub_age) = hub_age {
@@ -235,12 +243,14 @@ fn set_starting_point(
     state.choose_first_message(index, first_live_number, oldest_allowed);
     let destination = &mut state.destinations[index];
     if let Some(catch_up) = &mut destination.catch_up {
+        // If this node has rejoined during the request, the restart of the sequence has set the number already.
         catch_up.next_number.get_or_insert(destination.first_number);
     }
 }
 
 /// Queues one batch of buffered messages for the destination at `index`. Starts at `next_number`, and advances that
-/// number past each message that was queued completely.
+/// number past each message that was queued completely. A `publish` call that waits for such a message gets its
+/// delivery futures.
 fn queue_batch(
     state: &mut PublisherState,
     node: &Cluster,

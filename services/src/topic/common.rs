@@ -66,6 +66,7 @@ impl<P> Common<P> {
             let local = view.local();
             let has_rejoined = instance.is_some_and(|run| run != local.id.run());
             let has_left = local.state == MemberState::Left;
+            // Until the next join, a local hub still belongs to the same instance as the publishers.
             has_rejoined || (has_left && *hub_node != local.id)
         })
     }
@@ -91,6 +92,7 @@ impl<P> Common<P> {
         lock(&self.retries).len()
     }
 
+    /// Removes the oldest retry. Returns `None` if there is none, and also if its publisher has been dropped.
     pub(super) fn next_retry(&self) -> Option<Arc<P>> {
         lock(&self.retries).pop_front()?.upgrade()
     }
@@ -103,7 +105,8 @@ impl<P> Common<P> {
         lock(&self.retries).iter().filter_map(Weak::upgrade).collect()
     }
 
-    /// Returns the semaphore that limits the requests to `peer` for the age of a hub.
+    /// Returns the semaphore that limits the requests to `peer` for the age of a hub. A semaphore exists only while
+    /// requests use it, so this creates one if necessary, and then forgets the unused ones.
     pub(super) fn age_requests(&self, peer: &NodeId) -> Arc<Semaphore> {
         let mut semaphores = lock(&self.age_requests);
         if let Some(semaphore) = semaphores.get(peer).and_then(Weak::upgrade) {

@@ -56,6 +56,7 @@ impl AffectedHubs {
         hub_number > self.after_number && opened_at <= self.opened_by
     }
 
+    /// Returns the smallest set of this form that includes both sets.
     fn union(self, other: Self) -> Self {
         Self {
             after_number: self.after_number.min(other.after_number),
@@ -107,12 +108,14 @@ impl Departures {
                 self.reports.insert(from, Report { received_at: now, unknown_hubs });
             }
             Finished::Revoked if self.possible_losses.len() < MAX_FINISHED => {
+                // No report can excuse a loss without a publisher, so the sender's report need not be removed.
                 self.possible_losses.push_back(PossibleLoss { time: now, publisher: None });
             }
             _ => {}
         }
     }
 
+    /// Records a possible loss if a member is gone, or if a partition may have ended.
     pub(super) fn on_member(&mut self, transition: &Transition, now: Instant) {
         match transition {
             Transition::Gone(node, reason) => {

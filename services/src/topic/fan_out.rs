@@ -153,7 +153,18 @@ impl<M: Send + Sync + 'static> State<M> {
         }
     }
 
-    /// Returns whether the publishers must pause.
+    /// Drops the events that no subscriber needs or that exceed the limit. Returns each event with the number of
+    /// subscribers that miss it.
+    #[inline]
+    fn trim_backlog(&mut self) -> Vec<(Event<M>, usize)> {
+        let mut dropped = Vec::new();
+        while let Some(event_and_readers) = self.backlog.pop(self.pacing.max_backlog()) {
+            dropped.push(event_and_readers);
+        }
+        dropped
+    }
+
+    /// Passes the state of the subscribers to [`Pacing`], and returns whether the publishers must pause.
     fn update_pacing(&mut self) -> bool {
         let count_stuck = || {
             let sample = self.paused.values().take(MAX_SEARCHED);
@@ -226,6 +237,8 @@ impl<M: Send + Sync + 'static> FanOut<M> {
         let group = &mut state.groups[subscriber.group];
         group.active_count -= 1;
         group.ended_count += 1;
+
+        // An idle subscriber is removed here if that is cheap. A delivery task discards any other ended subscription.
         if group.idle.len() <= MAX_SEARCHED {
             group.idle.retain(|other| other.id != subscriber.id);
         } else if group.ended_count > group.active_count {
@@ -246,7 +259,7 @@ impl<M: Send + Sync + 'static> FanOut<M> {
     }
 
     /// Passes an event to all subscribers. `bytes` is the size of its encoded message. Returns whether the
-    /// subscribers all keep up on the thread that opened the hub.
+    /// subscribers all keep up on the thread that opened the hub. That is never so if the event needs the backlog.
     pub(super) fn push(self: &Arc<Self>, event: Event<M>, bytes: usize) -> bool {
         let mut state = lock(&self.state);
         let new_messages = if event.message.is_some() { 1 } else { 0 };
@@ -289,10 +302,8 @@ impl<M: Send + Sync + 'static> FanOut<M> {
             self.gate.set_closed(must_pause);
         }
 
-        let mut dropped = Vec::new();
-        while let Some(event_and_readers) = state.backlog.pop(state.pacing.max_backlog()) {
-            dropped.push(event_and_readers);
-        }
+        // The pacing comes first, because it determines the limit of the backlog.
+        let dropped = state.trim_backlog();
 
         let mut new_tasks = Vec::new();
         for (index, group) in state.groups.iter_mut().enumerate() {
@@ -377,9 +388,10 @@ impl<M: Send + Sync + 'static> FanOut<M> {
     /// Passes the next events to some subscribers of a group. Returns the amount of work in deliveries, or `None` if
     /// the task must end.
     fn deliver_batch(self: &Arc<Self>, group: usize, place: Place) -> Option<usize> {
-        // Take a batch, and the subscribers that need it.
+        // Take a batch, and as many of the subscribers that need it as one slice allows. They still count as readers
+        // of the backlog while the lock is released.
         let mut state = lock(&self.state);
-        let cursor = state.groups[group].next_cursor(place)?;
+        let cursor = state.groups[group].begin_step(place)?;
         let mut batch = state.backlog.batch(cursor, MAX_BATCH);
         let max_pending = state.max_pending();
         let mut members = state.groups[group].take_ready(SLICE / batch.events.len().max(1));
@@ -408,6 +420,7 @@ impl<M: Send + Sync + 'static> FanOut<M> {
         Some(deliveries.max(taken))
     }
 
+    /// Returns whether publishers or subscribers are waiting, so that the periodic [`check`](Self::check) must run.
     fn needs_checks(&self, state: &State<M>) -> bool {
         self.gate.is_closed() || state.groups.iter().any(Group::has_work)
     }
@@ -466,6 +479,7 @@ impl<M: Send + Sync + 'static> Source for FanOut<M> {
         let mut state = lock(&self.state);
         let Some(Paused { subscriber, cursor, .. }) = state.paused.remove(&id) else { return };
         subscriber.unpause();
+        // The subscriber has counted as a reader of the backlog throughout its pause.
         state.groups[subscriber.group].push_ready(cursor, vec![subscriber]);
         self.finish_change(state);
     }

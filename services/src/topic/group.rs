@@ -124,7 +124,7 @@ impl<M: Send + Sync + 'static> Group<M> {
     /// Called by the task at `place` before each step. Returns the position of the subscribers that the task must
     /// serve next. If the result is `None`, the task counts as ended. A call from the group's own thread also shows
     /// that this thread is not blocked, so it takes the work back from the node's thread.
-    pub(super) fn next_cursor(&mut self, place: Place) -> Option<Cursor> {
+    pub(super) fn begin_step(&mut self, place: Place) -> Option<Cursor> {
         if place == Place::GroupThread {
             self.is_responsive = true;
             self.is_blocked = false;
@@ -138,7 +138,7 @@ impl<M: Send + Sync + 'static> Group<M> {
         cursor
     }
 
-    /// Takes up to `max` of the subscribers at the [next position](Self::next_cursor).
+    /// Takes up to `max` of the subscribers at the position that [`begin_step`](Self::begin_step) has returned.
     pub(super) fn take_ready(&mut self, max: usize) -> Members<M> {
         if let Some((_, members)) = self.ready.front_mut()
             && members.len() > max
@@ -176,6 +176,7 @@ impl<M: Send + Sync + 'static> Group<M> {
         }
 
         self.set_has_task(place, true);
+        // The new task has had no time to run, so the next check must not count its thread as blocked.
         self.is_responsive = true;
         let runtime = match place {
             Place::GroupThread => self.runtime.clone(),
@@ -198,7 +199,11 @@ impl<M: Send + Sync + 'static> Group<M> {
     /// now turned out to be blocked.
     pub(super) fn check_blocked(&mut self) -> bool {
         let was_blocked = self.is_blocked;
-        self.is_blocked = self.has_group_thread_task && (was_blocked || !self.is_responsive);
+        // A thread stays blocked until its own task runs, even if `reserve_task` has set `is_responsive` since.
+        let is_stalled = was_blocked || !self.is_responsive;
+        self.is_blocked = self.has_group_thread_task && is_stalled;
+
+        // The task must show again before the next check that it runs.
         self.is_responsive = false;
         self.is_blocked && !was_blocked
     }

@@ -103,7 +103,8 @@ impl<M: PeerMessage + Sync> Hub<M> {
     }
 
     /// Handles a publication of the size `bytes`. Returns whether the subscribers all keep up on the thread that
-    /// opened the hub. The result is also `true` if nothing was passed to them.
+    /// opened the hub. Only then may the node run the topic's connections on that thread. The result is also `true` if
+    /// nothing was passed to the subscribers.
     pub(super) fn receive(&self, FromPeer { from, msg }: FromPeer<Publication<M>>, mut bytes: usize) -> bool {
         let position = msg.position();
         let state = &mut *lock(&self.state);
@@ -184,10 +185,12 @@ impl<M: PeerMessage + Sync> Hub<M> {
     ) -> bool {
         let retention = kept.retention(&from, position);
         if retention != Retention::Disabled {
+            // An arrival without a message is added too, so that later subscribers learn of the gap.
             let encoded = message.as_ref().and_then(|message| to_bytes(message).ok());
             kept.add(&from, position, encoded);
         }
 
+        // A notice that reveals no loss is of no interest to the subscribers.
         if missed == 0 && message.is_none() {
             return true;
         }
@@ -227,6 +230,7 @@ impl<M: PeerMessage + Sync> Hub<M> {
         let node = services.node.upgrade()?;
 
         let state = services.read();
+        // Each node that retains messages for any topic has marked itself with this registry entry.
         let marks = state.registry.of_name(RETAINS).filter(|mark| !mark.is_unreachable());
         let publishers: Vec<NodeId> = marks.map(|mark| mark.node.clone()).collect();
         drop(state);
@@ -255,6 +259,7 @@ impl<M: PeerMessage + Sync> Hub<M> {
             self.end_merge_if_complete(state);
         }
 
+        // All requests have ended, but some replays may still be outstanding.
         let is_merging = lock(&self.state).merge.is_some();
         if is_merging {
             tokio::time::sleep_until(deadline).await;
@@ -273,6 +278,7 @@ impl<M: PeerMessage + Sync> Hub<M> {
         }
     }
 
+    /// Delivers the arrivals that the merge has held back, unless the merge has ended already.
     fn end_merge(&self, state: &mut State<M>) {
         let Some(merge) = state.merge.take() else { return };
         for arrival in merge.into_ordered() {

@@ -89,6 +89,7 @@ impl Kept {
             *publisher = create();
         }
 
+        // Within an epoch, a repeated notice changes only the count.
         publisher.notice.count = notice.count;
         let count = usize::try_from(notice.count).unwrap_or(usize::MAX);
         publisher.messages.retain_at_least(count);
@@ -121,6 +122,7 @@ impl Kept {
         publisher.next_number = publisher.next_number.max(position.number.saturating_add(1));
         let Some(message) = message else { return };
 
+        // The arrival times must increase strictly, because they order the messages of different publishers.
         let mut arrival = Instant::now();
         if let Some(last_arrival) = self.last_arrival {
             arrival = arrival.max(last_arrival + Duration::from_micros(1));
@@ -157,7 +159,8 @@ impl Kept {
             }
         }
 
-        // The sort is stable, and each publisher's messages are already in order.
+        // The first part of the key puts the items without an arrival time last. The sort is stable, and each
+        // publisher's messages are already in order.
         messages.sort_by_key(|message| (message.arrival.is_none(), message.arrival));
         messages
     }

@@ -124,6 +124,7 @@ impl Extension for NodeTopics {
         self.needs_sweep.store(true, Relaxed);
     }
 
+    /// Sends notices and replays to the hubs that the registry change has added.
     fn after_change(&self, node: &WeakCluster) {
         let publishers = std::mem::take(&mut self.publishers().needing_sync);
         if publishers.is_empty() {
@@ -142,6 +143,7 @@ impl Extension for NodeTopics {
         }
     }
 
+    /// Wakes the upkeep task if any of its work is waiting.
     fn on_tick(&self, _: &Cluster) {
         let has_retries = self.publishers().common.retry_count() > 0;
         let has_possible_losses = lock(&self.departures).has_possible_losses();
@@ -249,6 +251,8 @@ fn register_hub<M: PeerMessage + Sync>(
         let on_publication = move |publication, bytes| receiver.receive(publication, bytes);
         serve_topic(node, number, key.clone(), hub.fan_out.gate.clone(), on_publication).map(Some)
     };
+
+    // A hub has no actor that could stop. `unsubscribe` ends its registration.
     let is_connected = Arc::new(|| true);
     let registration = Registration::register_shared(inner, record, is_connected, None, install_handlers)?;
 

@@ -145,6 +145,7 @@ impl PublisherState {
         let has_compacted = self.recent.compact_if_quiet(now);
         if has_compacted {
             self.buffer = PublicationBuffer::default();
+            // Each message was either dropped, or visited by the compaction.
             return len_before;
         }
         len_before - self.recent.len()
@@ -161,6 +162,7 @@ impl PublisherState {
         if destination.supports_retention {
             let first_retained = first_live_number.saturating_sub(self.recent.retained_count());
             let first_allowed = oldest_allowed.max(self.first_retained_number);
+            // The limits apply only to retained messages, and must not exclude a live message.
             destination.first_number = first_retained.max(first_allowed).min(first_live_number);
         }
     }
@@ -297,6 +299,7 @@ impl Publisher {
         state.destinations[index].catch_up = match discovery {
             // The hub lacks only the retained messages.
             Discovery::Immediate => {
+                // Sequence numbers begin at 1, so this allows any message.
                 let oldest_allowed = 1;
                 state.choose_first_message(index, next_number, oldest_allowed);
                 let first_number = state.destinations[index].first_number;
@@ -374,6 +377,8 @@ impl Publisher {
             self.send_to_hubs(node, state, position, &pieces, trace, &mut published);
             state.recent.push(position.number, now, pieces, trace);
         }
+
+        // The number is used up only now, so that an encoding error leaves no gap in the sequence.
         state.last_number = position.number;
         self.counters.published.fetch_add(1, Relaxed);
 
@@ -431,7 +436,8 @@ impl Publisher {
         position: Position,
         error: &SendError,
     ) {
-        // A leaving node may already have assured the hub's node that all messages were delivered.
+        // A leaving node may already have assured the hub's node that all messages were delivered, and must revoke
+        // that. If a loss is known already, the assurance was either never sent or has been revoked.
         if *error == SendError::Leaving
             && !destination.may_have_lost
             && let Some(peer) = node.peer(&destination.node).filter(has_version_5)

@@ -130,6 +130,7 @@ impl Publishers {
 
             match event {
                 Event::Up(_) => {
+                    // A remote hub has been open for some time when its registry entry arrives.
                     let discovery =
                         if hub.node == *local_id { Discovery::Immediate } else { Discovery::Delayed };
                     publisher.add_hub(hub, discovery);
@@ -141,10 +142,12 @@ impl Publishers {
         }
     }
 
+    /// Adds the event's entry to `hubs` or removes it, and keeps `topic_hub_count` in step.
     fn update_hub_index(&mut self, event: &Event) {
         let (Event::Up(entry) | Event::Down(entry, _)) = event;
         let is_up = matches!(event, Event::Up(_));
 
+        // This label tells the hub of a topic apart from the library's other entries with the same role.
         let is_topic_hub = entry.label() == RETAINS_LABEL;
         if is_topic_hub {
             let difference = if is_up { 1 } else { -1 };
@@ -211,7 +214,7 @@ impl Publishers {
     }
 
     /// If memory is short, drops the messages of a topic, and the topic itself if it is unused. Returns the amount of
-    /// work, in visits to a topic.
+    /// work, in visits to a topic. A call that drops nothing still counts as one visit.
     pub(super) fn evict_if_memory_is_short(&mut self, key: &TopicKey) -> usize {
         let Some(publisher) = self.by_topic.get(key) else { return 1 };
         if !self.is_memory_short() {

@@ -101,6 +101,8 @@ impl Published {
         self.deliveries.insert_many(self.current + 1, deliveries);
     }
 
+    /// Builds the report after all deliveries have ended. A node was reached if it has got the last piece, and has
+    /// missed no other piece.
     #[inline]
     fn take_report(&mut self) -> Reach {
         let mut reach = self.problems.take().map_or_else(Reach::default, |problems| *problems);

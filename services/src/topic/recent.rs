@@ -187,7 +187,8 @@ impl Recent {
         }
     }
 
-    /// Adds a mark. It replaces the last mark if that one is too close to the mark before it.
+    /// Adds a mark. The newest evicted message must always have a mark, so [`MIN_MARK_GAP`] is enforced one step
+    /// later: the new mark replaces the last mark if that one is too close to the mark before it.
     #[inline]
     fn add_mark(&mut self, mark: Mark) {
         let mut newest_first = self.marks.iter_mut().rev();
@@ -205,6 +206,7 @@ impl Recent {
     /// Thins out the marks to at most `max`, so that older marks are further apart.
     fn thin_marks(&mut self, max: usize) {
         while self.marks.len() > max {
+            // The oldest and the newest mark always stay.
             let inner_marks = 1..self.marks.len() - 1;
             let least_useful = inner_marks
                 .min_by(|left, right| self.relative_gap(*left).total_cmp(&self.relative_gap(*right)));
@@ -222,6 +224,7 @@ impl Recent {
 
     /// Returns whether more than [`BUSY_MESSAGES`] of the buffered pieces have not expired.
     pub(super) fn is_busy(&self, now: Instant) -> bool {
+        // The pieces are in order of time, so only the oldest of the latest `BUSY_MESSAGES + 1` needs a check.
         let Some(index) = self.pieces.len().checked_sub(BUSY_MESSAGES + 1) else { return false };
         !self.pieces[index].is_expired(now)
     }

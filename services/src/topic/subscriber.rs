@@ -218,12 +218,14 @@ impl<M: Send + Sync + 'static> fmt::Debug for PendingGuard<M> {
     }
 }
 
+/// Records on which thread the actor has handled the message, and resumes a paused subscriber that has capacity again.
 impl<M: Send + Sync + 'static> Drop for PendingGuard<M> {
     fn drop(&mut self) {
         let subscriber = &self.subscriber;
         let is_on_other_thread = thread::current().id() != subscriber.hub_thread;
         subscriber.is_on_other_thread.store(is_on_other_thread, Relaxed);
 
+        // `pending_before` is at least 1, so the condition is false while the subscriber is not paused.
         let pending_before = subscriber.pending.fetch_sub(1, SeqCst);
         let has_capacity_again = pending_before <= subscriber.resume_below.load(SeqCst);
         if has_capacity_again && let Some(source) = subscriber.source.upgrade() {

@@ -41,6 +41,9 @@ const NOTICE_TIMEOUT: Duration = Duration::from_millis(50);
 /// A leaving node sends no [`Finished`] if it would have to examine more losses and retries than this.
 const MAX_EXAMINED_AT_LEAVE: usize = 16 * SLICE;
 
+/// The number of the handler for messages that are addressed to the node itself, and not to a registration.
+const DEFAULT_HANDLER: u64 = 0;
+
 /// Starts the background work, which ends with the node.
 pub(crate) fn start(inner: &Arc<Inner>, node: &Cluster) -> Result<(), Stopped> {
     let observer = Observer { inner: Arc::downgrade(inner) };
@@ -52,7 +55,7 @@ pub(crate) fn start(inner: &Arc<Inner>, node: &Cluster) -> Result<(), Stopped> {
             lock(&NodeTopics::of(&inner).departures).on_finished(from, msg, now());
         }
     };
-    node.serve_in_place(0, on_finished)?.detach();
+    node.serve_in_place(DEFAULT_HANDLER, on_finished)?.detach();
 
     let services = inner.clone();
     spawn_supervised(node, "topics", move || Box::pin(run(services.clone())))?;
@@ -140,7 +143,8 @@ async fn run_retries(inner: &Inner) {
 async fn report_possible_loss(topics: &NodeTopics, affected: AffectedHubs) {
     let mut start = Unbounded;
     loop {
-        // Collect the slice first, so that the subscribers are notified without the lock.
+        // Collect the slice first, so that the subscribers are notified without the lock. `last_key` is set only after
+        // a full slice, because more hubs may follow then.
         let mut hubs = Vec::new();
         let mut last_key = None;
         for (visited, (key, open)) in (1..=SLICE).zip(topics.hubs().open.range((start, Unbounded))) {
@@ -168,7 +172,8 @@ async fn sweep(inner: &Inner) {
     let topics = NodeTopics::of(inner);
     let is_memory_short = topics.publishers().is_memory_short();
 
-    // The second part of the key separates the topics that were last used at the same time.
+    // The sweep also sorts the topics by their last use, in case an eviction is needed afterwards. The second part of
+    // the key separates the topics that were last used at the same time.
     let mut by_last_use = BTreeMap::new();
     let mut add_eviction_candidate = |topic: &TopicKey, last_use| {
         if is_memory_short {
@@ -209,6 +214,7 @@ struct Observer {
 }
 
 impl LinkObserver for Observer {
+    /// Called when a link has lost a message. If the message was for a hub, the background task sends a notice later.
     fn on_lost(&self, peer: &NodeId, kind: &'static str, hub_number: u64) {
         let is_for_hub = kind == Publication::<AnyMessage>::KIND || kind == KeepsLast::KIND;
         if is_for_hub && let Some(inner) = self.inner.upgrade() {
@@ -230,7 +236,9 @@ impl LinkObserver for Observer {
         let Some(incomplete) = incomplete_peers(topics, &common, unfinished) else { return };
 
         for peer in &node.peers() {
-            if has_version_5(peer) && incomplete.binary_search(peer.id()).is_err() {
+            // Older releases have no handler for `Finished`.
+            let has_all_messages = || incomplete.binary_search(peer.id()).is_err();
+            if has_version_5(peer) && has_all_messages() {
                 // A hub's number is the version of the registry change that created it.
                 let last_hub = inner.read().registry.version(peer.id());
                 let _ = peer.cast(&Finished::Delivered { last_hub, idle: common.idle_time() });
