@@ -162,11 +162,13 @@ impl Services {
 
     /// Returns the replicas to which a command is sent.
     fn possible_owners(&self, node: &Cluster, job: &str, replicas: Replicas) -> Vec<NodeId> {
-        // A replica that has lost its claim may not know that yet, and must not start a second run.
+        // Only the holder of the claim is asked. A replica that has lost its claim may not know that yet, and must not
+        // start a second run.
         if let Some(claim_holder) = replicas.claim_holder {
             return vec![claim_holder];
         }
 
+        // Without a claim, the registry does not show the owner, so all replicas are asked.
         let mut possible_owners = replicas.peers;
         let is_scheduled_here = JobControls::of(&self.inner).get(job).is_some();
         if is_scheduled_here {
@@ -228,7 +230,7 @@ async fn ask_owner(
             Ok(Reply::Running) => return Err(JobCommandError::Running),
             Ok(Reply::Unconfirmed(reason)) => return Err(JobCommandError::Unconfirmed(reason)),
             Ok(Reply::NotScheduled) => {}
-            // The replica has certainly not executed the command.
+            // The replica has certainly not executed the command. According to the registry, it schedules the job.
             Ok(Reply::NotOwner) | Err(AskError::Send(_) | AskError::NotSent(NotSent::Never(_))) => {
                 is_scheduled = true;
             }

@@ -122,7 +122,7 @@ impl JobControl {
         status
     }
 
-    /// Accepts commands until the result is dropped.
+    /// Accepts commands until the result is dropped. For that time, other threads see this replica as the owner.
     pub(super) fn accept_commands(&self) -> mpsc::Receiver<QueuedCommand> {
         let (sender, receiver) = mpsc::channel(MAX_COMMANDS);
         *lock(&self.queue) = Some(sender);
@@ -138,6 +138,7 @@ impl JobControl {
         let Some(queue) = self.queue_if_owner() else { return Reply::NotOwner };
         let (reply, mut response) = oneshot::channel();
         if queue.try_send(QueuedCommand { command, reply }).is_err() {
+            // The job's thread is not taking commands, so waiting for it would be pointless.
             return Reply::TimedOut;
         }
 
@@ -147,6 +148,7 @@ impl JobControl {
             Ok(Err(_dropped)) => Reply::NotOwner,
             Err(_elapsed) => {
                 // A manual run starts only if its reply was accepted, so no run starts after the channel is closed.
+                // A reply that has arrived just before that still counts.
                 response.close();
                 response.try_recv().unwrap_or(Reply::TimedOut)
             }
@@ -163,6 +165,7 @@ pub(crate) struct JobControls {
 }
 
 impl Extension for JobControls {
+    /// Refreshes each job's metric of why it cannot run.
     fn on_tick(&self, _: &Cluster) {
         let Some(inner) = self.inner.get().and_then(Weak::upgrade) else { return };
         let blocked = NodeSingletons::of(&inner).blocked();

@@ -47,6 +47,7 @@ pub(super) struct Job {
 }
 
 impl Job {
+    /// Creates the state, logs the schedule, and publishes a first status.
     pub(super) fn new(node: &Cluster, settings: JobSettings, store: Store) -> Self {
         let job = Self {
             node: node.downgrade(),
@@ -88,7 +89,7 @@ impl Job {
     }
 
     /// Returns the schedule stored in the job's record. It can differ from this replica's schedule during a
-    /// deploy that changes the schedule.
+    /// deploy that changes the schedule. If this release cannot parse it, this replica's schedule applies.
     pub(super) fn schedule_in_force(&self, record: &Record) -> Cow<'_, Schedule> {
         if record.schedule != self.schedule_text
             && let Ok(stored_schedule) = record.schedule.parse()
@@ -106,7 +107,7 @@ impl Job {
     }
 
     /// Saves any unsaved result of the last run, and loads the job's record. Updates this replica's state, status
-    /// and metrics from that record. If the store fails, logs the error and returns `None`.
+    /// and metrics from that record. Returns `None` if the store fails, which is logged, or if the node has stopped.
     pub(super) async fn sync(&self) -> Option<Loaded> {
         let mut loaded = match self.save_result_and_load().await {
             Ok(loaded) => loaded,
@@ -137,7 +138,8 @@ impl Job {
         self.pause.set(latest_pause);
     }
 
-    /// Merges the unsaved result into the stored record until that succeeds, and then loads the record again.
+    /// Loads the record, after merging any unsaved result into it. Each attempt to save is followed by another load,
+    /// which either returns the final record or provides the version for the next attempt.
     async fn save_result_and_load(&self) -> Result<Loaded, String> {
         loop {
             let stored = self.store.load().await?;

@@ -119,11 +119,12 @@ impl Monitor {
         };
         self.control.publish(status, overdue_at);
 
-        let open_pause = record.pause.map_or(0, |pause| pause.age_if_open(now));
+        // An open pause is one without a limit.
+        let open_pause_age = record.pause.map_or(0, |pause| pause.age_if_open(now));
         let mut metrics = self.metrics();
         metrics.is_paused = is_paused;
         metrics.paused_until = paused_until;
-        metrics.open_pause = Duration::from_millis(open_pause);
+        metrics.open_pause = Duration::from_millis(open_pause_age);
         metrics.last_success = record.last_success.map(|success| system_time(success.ended));
         metrics.last_duration = Duration::from_millis(last_success_duration(record));
         metrics.is_crashing = record.crashes.is_some_and(|crashes| self.is_crashing(crashes));
@@ -142,18 +143,19 @@ impl Monitor {
             _ => 0,
         };
         let excused_until = record.since.max(last_success).max(manual_success).max(record.pause_end(now));
-        let awaited = schedule.after(excused_until)?;
+        let first_unexcused = schedule.after(excused_until)?;
 
         let allowance = match self.overdue_after {
             Some(allowance) => millis(allowance),
-            None => default_allowance(record, schedule, awaited),
+            None => default_allowance(record, schedule, first_unexcused),
         };
-        Some(awaited.saturating_add(allowance))
+        Some(first_unexcused.saturating_add(allowance))
     }
 
     /// Returns whether the job has crashed repeatedly, or more often than its retries allow.
     fn is_crashing(&self, crashes: Crashes) -> bool {
-        crashes.runs > 1 || crashes.occurrences > 1 || crashes.runs > self.crash_retries
+        let has_crashed_repeatedly = crashes.runs > 1 || crashes.occurrences > 1;
+        has_crashed_repeatedly || crashes.runs > self.crash_retries
     }
 
     /// Resets the gauges that would otherwise raise alerts after the job has been unscheduled.

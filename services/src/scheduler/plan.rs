@@ -168,6 +168,7 @@ pub(super) fn next_step(
         return Step::CloseGap(Skip::all_in(gap, schedule, SkipReason::Downtime));
     }
 
+    // This is the oldest unhandled occurrence. If the schedule has none, the job waits forever.
     let next = schedule.after(record.handled_until()).unwrap_or(Millis::MAX);
     if let Some(jump) = mistaken_rewind(record, next, times.now) {
         return Step::Undo(jump);
@@ -255,26 +256,41 @@ fn retry_or_skip(record: &Record, latest: Occurrence, next: Millis, policy: Poli
         }
     }
 
-    // A lost run ends only when its successor notices the loss, which may be long after the downtime began.
-    let is_scheduled_long_after_crash =
-        crashes.is_some() && times.scheduled.saturating_sub(occurrence) > policy.catch_up_within;
-    let had_downtime = times.is_downtime(latest.ended.max(retry_at)) || is_scheduled_long_after_crash;
-    let is_too_old = now.saturating_sub(occurrence) > policy.catch_up_within;
-    if had_downtime && is_too_old {
+    let has_crashed = crashes.is_some();
+    if is_too_old_after_downtime(latest, retry_at, has_crashed, policy, times) {
         return Step::Skip(Skip::single(occurrence, SkipReason::Downtime));
     }
 
     if now < retry_at {
         return Step::WaitUntil(retry_at);
     }
-    // Unlike `had_downtime`, this counts the backoff as part of the delay.
+
+    // Here, the backoff counts as part of the delay.
     let spans_downtime = latest.spans_downtime || times.is_downtime(latest.ended);
     Step::Run(Attempt { occurrence, deadline: has_failed.then_some(next), spans_downtime })
 }
 
+/// Returns whether downtime has delayed the unfinished occurrence `latest`, which is now too old to be caught up.
+/// The backoff until `retry_at` is not downtime.
+fn is_too_old_after_downtime(
+    latest: Occurrence,
+    retry_at: Millis,
+    has_crashed: bool,
+    policy: Policy,
+    times: Times,
+) -> bool {
+    let is_too_old_at = |time: Millis| time.saturating_sub(latest.time) > policy.catch_up_within;
+
+    // A lost run ends only when its successor notices the loss, which may be long after the downtime began.
+    let is_scheduled_long_after_crash = has_crashed && is_too_old_at(times.scheduled);
+    let had_downtime = times.is_downtime(latest.ended.max(retry_at)) || is_scheduled_long_after_crash;
+    had_downtime && is_too_old_at(times.now)
+}
+
 /// Returns the time at which the failed occurrence `latest` may be retried. `next` is the occurrence after it.
 fn backoff_end(latest: Occurrence, next: Millis, now: Millis) -> Millis {
-    // The clock that recorded the failure may be ahead, which must not postpone the retry for long.
+    // The clock that recorded the failure may be ahead, which must not postpone the retry for long. Such a failure
+    // counts as long past.
     let failed_at = if latest.ended > now.saturating_add(MAX_BACKOFF) { 0 } else { latest.ended };
     let delay = backoff(latest.failures, next - latest.time);
     failed_at.saturating_add(delay).max(latest.time)
@@ -334,6 +350,7 @@ fn reason_for_miss(record: &Record, schedule: &Schedule, next: Millis, times: Ti
     }
 
     // The time during which an earlier occurrence or a manual run was in progress or being handed off is not downtime.
+    // That does not hold for an occurrence that has failed or was delayed by downtime. Zero stands for no such time.
     let busy_until = match record.latest {
         Some(latest) if latest.failures == 0 && !latest.spans_downtime => latest.ended,
         _ => 0,

@@ -155,6 +155,7 @@ struct Progress {
 struct Rank {
     progress: Option<Progress>,
     revision: u32,
+    /// Of otherwise equal records, the one whose schedule began earlier wins, because it leaves out no occurrence.
     since: Reverse<Millis>,
 }
 
@@ -293,6 +294,7 @@ impl Record {
         latest.duration = duration;
         self.runner = None;
 
+        // A run that returns, even with an error, ends a series of crashes. An interrupted run proves nothing.
         match outcome {
             RunOutcome::Completed => {
                 self.last_success = Some(Success { occurrence: latest.time, ended, duration });
@@ -339,6 +341,7 @@ impl Record {
         self.revision = self.revision.saturating_add(1);
     }
 
+    /// Describes a jump from the record's current state to `time`, without changing the record.
     fn jump_to(&self, time: Millis) -> Jump {
         Jump { from: self.handled_until(), to: time, latest: self.latest, last_success: self.last_success }
     }
@@ -377,6 +380,7 @@ impl Record {
             return None;
         }
 
+        // The reset is itself recorded as a jump, so that it can be undone if the local clock was wrong after all.
         let mut record = Self {
             created: self.created.min(now),
             latest: None,

@@ -272,6 +272,7 @@ impl Task {
                 continue;
             }
 
+            // A stop request lets `stand_by` end by itself. The first branch cancels it if that takes too long.
             let began = now();
             let stop = watch::Sender::new(None);
             let end = tokio::select! {
@@ -309,7 +310,9 @@ impl Task {
         while self.mode.has_eligible_competitor(&self.job.settings.name) {
             let is_still_open =
                 failed_occurrence.is_some() && self.job.open_occurrence.get() == failed_occurrence;
-            if now() >= earliest_return && !is_still_open && !self.job.store.is_file_failing() {
+            let may_compete_again =
+                now() >= earliest_return && !is_still_open && !self.job.store.is_file_failing();
+            if may_compete_again {
                 return;
             }
             sleep(CHECK_INTERVAL).await;
@@ -347,6 +350,7 @@ impl Task {
             );
         };
 
+        // The result is saved before resigning, so that the next owner does not repeat the run.
         if self.job.has_unsaved_result() {
             let _ = timeout(MAX_CLEANUP_TIME, self.job.sync()).await;
         }
@@ -414,7 +418,8 @@ impl Task {
                 wait_guard = Some(begin_wait(&node, format!("the scheduled job {name:?}")));
             }
 
-            // Of several requests, the one with the earliest deadline applies.
+            // Of several requests, the one with the earliest deadline applies. A request without a deadline is
+            // forwarded too.
             deadlines = [deadlines, requested].into_iter().flatten().min();
             let run_deadline = deadlines.map(|deadlines| deadlines.run);
             stop.send_replace(Some(Stop { deadline: run_deadline }));
@@ -439,6 +444,7 @@ impl Task {
     async fn unless_unscheduled<T>(&self, task: impl Future<Output = T>) -> Option<T> {
         let mut unscheduled = self.unscheduled.clone();
         // This yields `false` if the handle is detached, because the channel is then closed.
+        // The pattern `true` below then disables the branch.
         let is_unscheduled = unscheduled.wait_for(Option::is_some).map(|request| request.is_ok());
         tokio::select! {
             biased;

@@ -111,15 +111,16 @@ impl<'j> Turn<'j> {
                 self.is_last_resort = false;
             }
 
-            // If the record is ahead, a peer with another clock gets a chance first. Failing that, this replica
-            // rewinds the record, unless its own clock is more likely to be wrong.
             if record.has_later_token_than(self.token) {
                 self.wait_as_former_owner(&record).await;
             } else if is_ahead && !self.is_last_resort && self.has_peers()? {
+                // A peer whose clock agrees with the record gets a chance first.
                 return Ok(TurnEnd::ClockDisagrees);
             } else if is_ahead && let Some(rewound) = record.reset(times.now) {
+                // No peer takes over, and the record is more likely to be wrong than the local clock.
                 self.replace_record(version, rewound).await;
             } else {
+                // If the record is still ahead, the job waits for the local clock to catch up.
                 self.take_step(version, record, times, work).await?;
             }
         }
@@ -360,8 +361,8 @@ impl<'j> Turn<'j> {
         }
     }
 
-    /// Saves the job's record, and retries while the store fails. Returns `false` if another replica has
-    /// written the record since `version` was read.
+    /// Saves the job's record with this turn's fencing token, and retries while the store fails. Returns `false` if
+    /// another replica has written the record since `version` was read. The turn then loads the record again.
     async fn save(&self, version: Version, record: &mut Record) -> bool {
         record.token = self.token;
         let mut backoff = STORE_BACKOFF;

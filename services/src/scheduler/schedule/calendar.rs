@@ -95,14 +95,8 @@ impl Calendar {
         let start = timestamp(from - 1)?;
         let mut offset = zone.to_offset(start);
 
-        // If `from` is in the second pass of repeated times, a fixed time has already occurred in the first pass.
-        if self.has_fixed_times
-            && let Some(last_change) = zone.preceding(timestamp(from)?).next()
-        {
-            let changed_at = last_change.timestamp().as_second();
-            let offset_before = zone.to_offset(timestamp(changed_at - 1)?);
-            let repeated_seconds = i64::from(offset_before.seconds() - offset.seconds());
-            from = from.max(changed_at + repeated_seconds);
+        if self.has_fixed_times {
+            from = skip_second_pass(zone, offset, from)?;
         }
 
         // Each pass searches the period before `change`, in which the clock has `offset`.
@@ -121,6 +115,8 @@ impl Calendar {
                 if is_next_skipped {
                     return Some(changes_at);
                 }
+
+                // A fixed time does not occur again in the second pass.
                 let repeated_seconds = (-shift).max(0);
                 from += repeated_seconds;
             }
@@ -189,6 +185,18 @@ impl Calendar {
     fn zone_name(&self) -> Option<&str> {
         self.zone.as_ref().map(|zone| zone.name.as_str())
     }
+}
+
+/// Returns the end of the second pass of repeated times if `from` is within that pass, and otherwise `from`. A fixed
+/// time has already occurred in the first pass. `offset` is the clock's offset just before `from`.
+fn skip_second_pass(zone: &TimeZone, offset: Offset, from: i64) -> Option<i64> {
+    let Some(last_change) = zone.preceding(timestamp(from)?).next() else { return Some(from) };
+    let changed_at = last_change.timestamp().as_second();
+    let offset_before = zone.to_offset(timestamp(changed_at - 1)?);
+
+    // This is negative if the change has skipped times, and then has no effect.
+    let repeated_seconds = i64::from(offset_before.seconds() - offset.seconds());
+    Some(from.max(changed_at + repeated_seconds))
 }
 
 /// Returns whether a day must match both the day of month and the day of week.

@@ -181,8 +181,8 @@ impl Field {
             return Ok(self.normalize(value).to_string());
         }
 
-        // A value with a step, such as `5/10`, is a range up to the field's maximum. In the day fields, `*` would
-        // change how the two fields combine.
+        // A value with a step, such as `5/10`, is a range up to the field's maximum. If that range is the whole field,
+        // it is written as `*`. The day fields are an exception, because `*` would change how they combine.
         let is_day_field = *self == DAY || *self == WEEKDAY;
         if value == self.min && !is_day_field {
             return Ok(format!("*{}", step_suffix(step)));

@@ -159,5 +159,7 @@ fn expression_len(words: &[&str]) -> usize {
     if !has_command && !has_variable {
         return words.len();
     }
+
+    // This is a crontab line, whose schedule has no field for the second. Stop at the first word that may be secret.
     words.iter().take(CRONTAB_FIELDS).take_while(|word| field::resembles_field(word)).count()
 }

@@ -86,6 +86,7 @@ impl MapStore {
         Ok(map)
     }
 
+    /// Reads the map from all reachable holders. Retries for [`READ_TIMEOUT`], unless this node has no peers.
     pub(super) async fn fetch_from_peers(&self) -> Result<(), String> {
         let map = self.open().await.map_err(|error| error.to_string())?;
         let deadline = now() + READ_TIMEOUT;
@@ -111,6 +112,7 @@ impl MapStore {
         Ok(Record::merge_all(records))
     }
 
+    /// Writes and flushes `record`, and then removes the entries that it supersedes.
     pub(super) async fn save(&self, record: &Record) -> Result<(), ShareError> {
         let map = self.open().await?;
         self.insert(&map, record)?;
@@ -151,6 +153,7 @@ impl MapStore {
                 continue;
             }
 
+            // The tombstone of a recent entry has at least half of its lifetime left to reach the peers.
             let age = copy.now().saturating_sub(entry.time());
             let is_recent = age < copy.retention() / 2;
             if is_recent {
@@ -189,6 +192,7 @@ impl MapStore {
         Ok(())
     }
 
+    /// Replaces the entries of all nodes with `record`, which could lose a merge against them.
     pub(super) async fn replace(&self, record: &Record) -> Result<(), ShareError> {
         let map = self.open().await?;
         map.clear()?;

@@ -95,14 +95,7 @@ impl Turn<'_> {
         }
 
         job.update_status(&record);
-        match end {
-            End::Resumed(_) => log!(job.monitor, info, "scheduled job was resumed"),
-            End::Planned(time) => {
-                let until = display(time);
-                log!(job.monitor, info, %until, "scheduled job was paused");
-            }
-            End::Open => log!(job.monitor, info, "scheduled job was paused"),
-        }
+        self.log_pause(end);
 
         match job.store.confirm().await {
             Ok(()) => {
@@ -113,6 +106,18 @@ impl Turn<'_> {
             }
         }
         Ok(())
+    }
+
+    fn log_pause(&self, end: End) {
+        let job = self.job;
+        match end {
+            End::Resumed(_) => log!(job.monitor, info, "scheduled job was resumed"),
+            End::Planned(time) => {
+                let until = display(time);
+                log!(job.monitor, info, %until, "scheduled job was paused");
+            }
+            End::Open => log!(job.monitor, info, "scheduled job was paused"),
+        }
     }
 
     /// Replies that a command is done. Returns whether the sender of the command was still waiting.

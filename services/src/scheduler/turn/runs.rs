@@ -55,7 +55,8 @@ struct Call {
 }
 
 impl Turn<'_> {
-    /// Runs the job for an occurrence of its schedule.
+    /// Runs the job for an occurrence of its schedule. No run starts if another replica has written the record since
+    /// `version` was read.
     pub(super) async fn run_occurrence(
         &self,
         version: Version,
@@ -165,6 +166,7 @@ impl Turn<'_> {
             stop: stop.subscribe(),
         };
 
+        // This future never completes. It is part of the `select!` only so that it is polled during the run.
         let execute_commands = async {
             // If the node stops, the commands end, but the run continues.
             self.execute_during_run().await;
