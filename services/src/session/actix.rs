@@ -89,7 +89,7 @@ impl<'s> Adapter<'s> {
 
     /// Stores a state under a new key, and returns that key.
     pub(super) async fn save(&self, state: State, ttl: &Ttl) -> Result<String, SessionError> {
-        let (plan, deleted_prefix) = self.plan_save(&state);
+        let (plan, deleted_prefix) = self.take_save_plan(&state);
         self.calls.ensure_synced().await?;
         self.check_cookie_key()?;
 
@@ -106,8 +106,9 @@ impl<'s> Adapter<'s> {
         self.calls.create(plan, state, to_duration(ttl), issue_key).await
     }
 
-    /// Returns what to do with a saved state, and the prefix of the key that the middleware has just deleted.
-    fn plan_save(&self, state: &State) -> (Plan, Option<KeyPrefix>) {
+    /// Returns what to do with a saved state, and the prefix of the key that the middleware has just deleted. This
+    /// consumes the record of that deletion, so that only one save can continue it.
+    fn take_save_plan(&self, state: &State) -> (Plan, Option<KeyPrefix>) {
         if let Caller::PlainMiddleware { pending_deletion, .. } = &self.calls.store.caller
             && let Some(deleted) = pending_deletion.take_renewal()
         {
@@ -143,6 +144,7 @@ impl<'s> Adapter<'s> {
     pub(super) async fn update(&self, key: String, state: State, ttl: &Ttl) -> Result<String, SessionError> {
         let prefix = match KeyPrefix::of(&key) {
             Some(prefix) if !self.calls.is_missing(&key.as_str()) => prefix,
+            // The key has another format, or its session is missing and must not be overwritten.
             _ => return self.save(state, ttl).await,
         };
         let sessions = self.calls.sessions;
@@ -188,13 +190,16 @@ impl<'s> Adapter<'s> {
         let Some(prefix) = KeyPrefix::of(key) else { return Ok(()) };
 
         match &self.calls.store.caller {
+            // The request shows whether this is a renewal or a logout.
             Caller::ClusterMiddleware => {
                 self.calls.with_request(|request| request.cookie.deleted_prefix = Some(prefix));
                 self.calls.delete(&key).await
             }
+            // Only the middleware's next call will show that.
             Caller::PlainMiddleware { pending_deletion, .. } => {
                 pending_deletion.delete(prefix.session(key), prefix).await
             }
+            // Nothing will show that, so the deletion counts as a logout.
             Caller::CompleteLayer { .. } | Caller::Unknown => {
                 let sessions = self.calls.sessions;
                 let result = sessions.end(&prefix.session(key), Ending::Logout).await;

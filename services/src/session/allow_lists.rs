@@ -139,7 +139,8 @@ impl AllowLists {
         let max_age = age.saturating_add(MAX_CLOCK_SKEW);
         let Some(part) = part else { return false };
 
-        // The oldest sessions of a list reach their maximum lifetime while the list ages.
+        // The oldest sessions of a list reach their maximum lifetime while the list ages, so the new list need not
+        // cover them. The age is increased by the clock skew, because the part's timestamp comes from another clock.
         let needed_from = part.created.start.saturating_add(max_age);
         creation_times.start <= needed_from && part.created.end <= creation_times.end
     }

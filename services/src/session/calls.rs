@@ -61,7 +61,7 @@ impl<'s> Calls<'s> {
     /// Logs an error. If another replica could serve the request, the middleware responds with status 503.
     pub(super) fn report(&self, error: SessionError) -> SessionError {
         let error = self.store.report(error);
-        if error.is_local() {
+        if error.is_specific_to_replica() {
             self.with_request(|request| request.failure = Some(error.clone()));
         }
         error
@@ -210,7 +210,8 @@ impl<'s> Calls<'s> {
             Plan::Discard => false,
         };
 
-        // A request that logs out between `end_where` and its login creates a session instead of renewing it.
+        // A renewal announces its new key itself. But a request that logs out between `end_where` and its login creates
+        // a session instead. Requests with the old key must leave the new cookie alone in that case too.
         if matches!(plan, Plan::Create(_))
             && let Some(old) = self.with_request(|request| request.ended_own_session()).flatten()
         {
@@ -247,9 +248,11 @@ impl<'s> Calls<'s> {
             }
             // The key ends only if the renewal turns out to have a state.
             Some(Status::Missing(_)) if intent == Intent::Renew => Ok(()),
+            // Any other deletion of the request's own missing session is a logout.
             Some(Status::Missing(session)) if session.key == key_hash => {
                 self.delete_own(session, Intent::LogOut).await
             }
+            // The request has no valid session that it could renew.
             _ => {
                 self.with_request(|request| request.record_deletion(key_hash));
                 self.log_out(key).await
@@ -281,7 +284,8 @@ impl<'s> Calls<'s> {
         self.sessions.tolerate_non_final(result)
     }
 
-    /// The current task may work for a request in another task, which then looks for this deletion.
+    /// Deletes a key outside a request. If a request in another task has loaded the session, the current task may work
+    /// for it. Only the key ends then, and that request decides whether the deletion was a logout.
     async fn delete_outside_request(&self, key: &impl Key) -> Result<(), SessionError> {
         let other_tasks = &self.sessions.other_tasks;
         if let Some((session, _)) = self.find_valid(key).await? {
@@ -291,7 +295,8 @@ impl<'s> Calls<'s> {
             }
         }
 
-        // No request will continue this deletion, so it is a logout. The caller may still be `cycle_id`.
+        // No request will continue this deletion, so it is a logout. The caller may still be `cycle_id`. That is
+        // recorded, because `cycle_id` and `end_where` in the same task count as a new login.
         other_tasks.record_cycle(key.hash());
         self.log_out(key).await
     }

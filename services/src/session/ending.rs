@@ -29,6 +29,7 @@ impl Sessions {
     /// come back. Pass the result to [`tolerate_non_final`](Self::tolerate_non_final) unless the request is
     /// known to be a logout.
     pub(super) async fn end(&self, session: &Session, ending: Ending) -> Result<(), SessionError> {
+        // A failure to revoke is handled only below, because a logout must remove the entries in any case.
         let revoked = self.add_revocations(session, ending);
         // A renewal keeps the old entries until the new entry exists, so that a search always finds the session.
         if ending == Ending::Logout {
@@ -52,6 +53,7 @@ impl Sessions {
         result
     }
 
+    /// Adds all revocations that `ending` needs, even if one of them fails. Returns the first error.
     fn add_revocations(&self, session: &Session, ending: Ending) -> Result<(), SessionError> {
         let revoked = match ending {
             Ending::Renewal => self.revoke(Revocation::Session(session.id.session)),

@@ -97,7 +97,7 @@ impl SessionError {
     }
 
     /// Returns whether another replica could serve the request.
-    pub(super) fn is_local(&self) -> bool {
+    pub(super) fn is_specific_to_replica(&self) -> bool {
         matches!(self, Self::Unsynced | Self::Stopped | Self::Incomplete | Self::CookieKey)
     }
 

@@ -44,7 +44,7 @@ pub(super) struct Record<S = State, I = Id, T = String> {
     pub(super) written: u64,
     pub(super) expires: u64,
     /// The latest expiry of the records that this record overrides, if that is later than `expires`. They would
-    /// be valid again if this record were dropped before them.
+    /// be valid again if this record were dropped before them. Zero otherwise, so that the field is not stored.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) keep_until: u64,
     #[serde(skip_serializing_if = "Option::is_none")]

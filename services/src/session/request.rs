@@ -284,6 +284,8 @@ impl Request {
     }
 
     /// Records a save of `session`. Returns whether it is the first save of the session that the request has loaded.
+    /// A save of another session may instead allow the response to set the cookie.
+    ///
     /// `is_for_cookie` is true if the session is known to be the one whose key goes into the cookie.
     pub(super) fn record_save(&mut self, session: Session, is_for_cookie: bool) -> bool {
         let own_session = self.session();
@@ -342,6 +344,7 @@ impl Request {
             }
             (_, Intent::Keep) if self.has_replaced_key() => Plan::Discard,
 
+            // A client that had a cookie, or that logs in, is not a crawler whose session is evicted first.
             (Some(Status::Missing(_)), _) | (_, Intent::Renew) => Plan::Create(Origin::KnownClient),
             _ => Plan::Create(Origin::FirstVisit),
         }
@@ -370,7 +373,8 @@ impl Request {
     }
 
     /// Treats a deletion that no renewal has followed as a logout, which also ends the session's concurrent
-    /// renewals. Returns whether there is a new revocation to confirm.
+    /// renewals. Returns whether there is a new revocation to confirm. Both `serve` and `Drop` call this, and only the
+    /// first call has an effect.
     fn finish(&mut self) -> bool {
         if self.is_finished {
             return false;
@@ -384,6 +388,7 @@ impl Request {
             (Some(Status::Missing(session)), _) if self.intent == Intent::LogOut => {
                 self.sessions.revoke_lineage(&session)
             }
+            // Another task has deleted the session, and no request has renewed it.
             (_, Some(session)) => self.sessions.complete_logout(&session),
             (_, None) => return false,
         };
@@ -403,6 +408,8 @@ impl Request {
         (deletion == Some(Deletion::Pending)).then_some(session)
     }
 
+    /// Returns whether the request has logged its session out. Without a known intent, any deletion is a logout unless
+    /// it comes from `cycle_id`.
     fn is_logout(&self) -> bool {
         match self.intent {
             Intent::LogOut => true,

@@ -149,26 +149,8 @@ impl Rules {
         self.map.insert(rule.clone(), time)?;
         index.insert(rule.clone(), time);
 
-        // An exemption from the new rule also covers the replaced rule, so the spared request must know that too.
         let version = RuleVersion { id, time };
-        match spared {
-            Spared::None => {}
-            Spared::OwnLogin(known) => {
-                if replaced.is_none_or(|replaced| known.contains(replaced)) {
-                    known.added.push(version);
-                }
-            }
-            Spared::FirstLogin => {
-                // The login must have begun after the replaced rule arrived, unless that rule would still spare it.
-                let required_arrivals = match replaced {
-                    Some(replaced) => replaced.spares_login_after.unwrap_or(replaced.arrival),
-                    None => 0,
-                };
-                if let Some(indexed) = index.get_mut(&rule) {
-                    indexed.spares_login_after = Some(required_arrivals);
-                }
-            }
-        }
+        index.spare(spared, &rule, version, replaced);
         Ok(version)
     }
 
@@ -189,7 +171,8 @@ impl Rules {
     }
 
     /// Returns the stamp for a state that the application has derived at `time`, from the record `base` or from
-    /// nothing.
+    /// nothing. If the state is a login, the stamp includes its exemptions. A rule that spares this login is added to
+    /// `known`, and spares no other.
     pub(super) fn stamp(
         &self,
         base: Option<&Record>,
@@ -333,6 +316,35 @@ impl Index {
         self.revision = self.revision.max(revision);
     }
 
+    /// Arranges that the `spared` login is exempt from a `rule` that has just been added. That exemption also covers the
+    /// `replaced` version of the rule, so it is granted only to a login that is entitled to both.
+    fn spare(
+        &mut self,
+        spared: Spared<'_>,
+        rule: &Rule,
+        version: RuleVersion,
+        replaced: Option<IndexedRule>,
+    ) {
+        match spared {
+            Spared::None => {}
+            Spared::OwnLogin(known) => {
+                if replaced.is_none_or(|replaced| known.contains(replaced)) {
+                    known.added.push(version);
+                }
+            }
+            Spared::FirstLogin => {
+                // The login must have begun after the replaced rule arrived, unless that rule would still spare it.
+                let required_arrivals = match replaced {
+                    Some(replaced) => replaced.spares_login_after.unwrap_or(replaced.arrival),
+                    None => 0,
+                };
+                if let Some(indexed) = self.get_mut(rule) {
+                    indexed.spares_login_after = Some(required_arrivals);
+                }
+            }
+        }
+    }
+
     fn get(&self, rule: &Rule) -> Option<IndexedRule> {
         self.fields.get(&rule.field)?.get(&(rule.value, rule.id)).copied()
     }
@@ -341,6 +353,7 @@ impl Index {
         self.fields.get_mut(&rule.field)?.get_mut(&(rule.value, rule.id))
     }
 
+    /// Adds a rule. A new time for a known rule counts as a new arrival.
     fn insert(&mut self, rule: Rule, time: u64) {
         let is_unchanged = self.get(&rule).is_some_and(|indexed| indexed.version.time == time);
         if is_unchanged {

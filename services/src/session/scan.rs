@@ -125,6 +125,7 @@ impl Sessions {
         }
     }
 
+    /// Adds one rule. It spares the login of the current request. Outside a request, `task` decides what it spares.
     fn add_rule(&self, field: &str, value_hash: Hash, task: OtherTask) -> Result<RuleVersion, ShareError> {
         let added_in_request = Request::with(self, |request| {
             // A request whose session another rule has ended must not exempt itself.
@@ -181,6 +182,7 @@ impl Sessions {
             }
         }
 
+        // The sessions that were ended are replicated even after an error, so the errors are returned only afterwards.
         let (records_confirmed, revocations_confirmed) =
             tokio::join!(self.confirm_records(), self.confirm_revocations());
         records_confirmed?;
@@ -197,8 +199,8 @@ impl Sessions {
         Ok(count)
     }
 
-    /// A key that is being renewed does not count as ended, because its entries are the only trace of the
-    /// session until the new key exists.
+    /// Returns whether a search can skip a session, because it is revoked. A key that is being renewed is not skipped,
+    /// because its entries are the only trace of the session until the new key exists.
     fn is_already_ended(&self, key: Hash, record: &Record) -> bool {
         if !self.revocations.have_ended(key, record.id.as_ref()) {
             return false;
@@ -231,6 +233,7 @@ impl Sessions {
             Some(id) => self.revoke_lineage(&Session { key, id }),
             None => self.revoke(Revocation::Session(key)),
         };
+        // The tombstones end the session even if the revocation has failed.
         self.write_tombstones(key);
         revoked
     }

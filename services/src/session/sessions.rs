@@ -176,6 +176,7 @@ impl Sessions {
     pub(super) async fn find(&self, key: Hash) -> Result<Option<Stored>, SessionError> {
         let mut stored = self.stored(key);
 
+        // Unprotected sessions, whose cookie has never come back, count too, because this may be that cookie.
         let protected_only = false;
         if stored.is_none() && self.local_copy.may_lack_entries(protected_only) {
             let entry_keys = SLOTS.map(|slot| entry_key(key, slot).to_vec());
@@ -219,6 +220,7 @@ impl Sessions {
         let _ = self.write(session.key, Slot::Extension, record);
     }
 
+    /// Returns whether a session's last write is old enough for a mark. The fuller the map is, the sooner that is so.
     fn is_mark_due(&self, last_write: u64, now: u64) -> bool {
         // A write from a faster clock has an unknown age, and counts as old.
         let age = now.abs_diff(last_write);
@@ -349,6 +351,7 @@ impl Sessions {
 
         let expires = self.expiry(&session.id, ttl);
         let record = current.into_used(session.id).with_expiry(expires, now);
+        // Unlike `now`, `written` is later than the current record even if the local clock is behind.
         self.insert(session, Record { state, stamp, changed: record.written, ..record })?;
         self.confirm_records().await
     }

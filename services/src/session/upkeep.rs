@@ -180,6 +180,7 @@ impl Upkeep {
     async fn sweep_if_peers_have_evicted(&mut self) {
         let revocations = &self.sessions.revocations.local_copy;
         let cutoff = revocations.highest_cutoff();
+        // A sweep scans all sessions, so a small advance does not cause another.
         let has_cutoff_advanced = cutoff > self.swept_cutoff.saturating_add(MIN_REVOCATION_AGE);
         if !has_cutoff_advanced {
             return;
@@ -254,7 +255,8 @@ impl Upkeep {
         // A cutoff is exclusive, so it must lie just after that time.
         let cutoff = self.cutoff_for(count, max_cutoff).max(worthwhile_time + 1);
 
-        // The list of a peer is as good as a new list, and that peer may know more sessions.
+        // If an existing list covers enough revocations, the eviction stops where that list ends. The list of a peer is
+        // as good as a new list, and that peer may know more sessions.
         let covered_until = revocations.allow_lists.covered_until(self.complete_since());
         if worthwhile_time < covered_until {
             let is_caught_up = self.catch_up().await;
@@ -277,6 +279,7 @@ impl Upkeep {
         }
     }
 
+    /// Evicts the revocations before `cutoff`, and yields after every [`EVICTED_PER_TURN`] of them.
     async fn evict_before(&self, cutoff: u64) {
         loop {
             let turn_cutoff = self.cutoff_for(EVICTED_PER_TURN, cutoff);
@@ -288,7 +291,8 @@ impl Upkeep {
         }
     }
 
-    /// Lists the valid sessions that were created before `cutoff`. Returns false if that is not possible now.
+    /// Catches up, sweeps, and publishes a list of the valid sessions that were created before `cutoff`. Returns false
+    /// if that is not possible now.
     async fn publish_allow_list(&mut self, cutoff: u64) -> Result<bool, SessionError> {
         if !self.has_all_sessions() {
             return Ok(false);
@@ -298,7 +302,7 @@ impl Upkeep {
             return Ok(false);
         }
 
-        // No other replica can have the sessions that this replica has created alone.
+        // No other replica can have the sessions that this replica has created alone, so those need no list.
         let alone_since = self.last_contact.saturating_add(CONTACT_MARGIN);
         let creation_times = self.complete_since()..cutoff.min(alone_since);
         let replaced_parts = self.sessions.revocations.allow_lists.parts_covered_by(&creation_times);
@@ -364,6 +368,8 @@ impl Upkeep {
     /// `creation_times`.
     async fn sweep_and_list(&self, creation_times: &Range<u64>) -> Vec<Token> {
         let revocations = &self.sessions.revocations;
+
+        // Peers may have evicted the revocations up to their cutoff, or may soon do so up to the end of a list.
         let peers_cutoff = revocations.local_copy.highest_cutoff();
         let cutoff = peers_cutoff.max(revocations.allow_lists.latest_end());
 
@@ -393,7 +399,8 @@ impl Upkeep {
         id_in_entry(write).or_else(|| self.sessions.entries(key).find_map(|entry| id_in_entry(&entry)))
     }
 
-    /// Removes the entries of an ended session. The peers may ignore the revocations before `cutoff`.
+    /// Removes the entries of an ended session. The peers may ignore the revocations before `cutoff`, so an older
+    /// session is revoked again, unless an allow list ends it.
     fn remove_ended(&self, key: Hash, id: Option<Id>, cutoff: u64) {
         let allow_lists = &self.sessions.revocations.allow_lists;
         let may_be_valid_on_peers =

@@ -48,7 +48,7 @@ pub(in crate::session) fn correct_response<B>(
     mut request: Request,
 ) -> actix_web::Result<ServiceResponse<B>> {
     if let Some(error) = request.failure.take() {
-        return Err(if error.is_local() { unavailable(error) } else { internal_error(error) });
+        return Err(if error.is_specific_to_replica() { unavailable(error) } else { internal_error(error) });
     }
 
     let mut response = result?;

@@ -67,6 +67,8 @@ impl<'s> Adapter<'s> {
         matches!(self.calls.store.caller, Caller::CompleteLayer { .. })
     }
 
+    /// Loads a session. The caller is the framework within the complete layer, the application under that layer, or
+    /// a framework without that layer. In the last case, the request's first load counts as that of its cookie.
     pub(super) async fn load(&self, id: SessionId) -> Result<Option<Record>, SessionError> {
         if self.is_complete_layer() {
             return self.load_for_cookie(id).await;
@@ -175,12 +177,14 @@ impl<'s> Adapter<'s> {
         });
 
         let Status::Valid(session) = status else { return None };
-        if !self.calls.sessions.other_tasks.was_ended_by(task?, session) {
+        let loading_task = task?;
+        if !self.calls.sessions.other_tasks.was_ended_by(loading_task, session) {
             return None;
         }
         Some(Plan::Renew(Box::new(Renewal::as_new_login(session))))
     }
 
+    /// Carries out `plan` for a record that has a [`Note`], and gives the record its new ID.
     async fn renew(&self, plan: Plan, state: State, record: &mut Record) -> Result<(), SessionError> {
         record.id = self.store_under_new_id(plan, state, self.ttl_of(record)).await?;
 
@@ -210,6 +214,8 @@ impl<'s> Adapter<'s> {
 
         let state = state_of(record);
         let ttl = self.ttl_of(record);
+
+        // The record's ID may be an alias of the cookie's ID, which may in turn have been substituted.
         let cookie_id = self.cookie_id_of_alias(record.id).await?.unwrap_or(record.id);
         let stored_id = self.apply_substitution(cookie_id);
 
@@ -264,7 +270,9 @@ impl<'s> Adapter<'s> {
     /// Handles a save for an ID without a valid session. The state gets a new ID if it replaces a missing
     /// session, or follows a password change. Otherwise, it is discarded.
     async fn save_invalid(&self, mut id: SessionId, state: State, ttl: Duration) -> Result<(), SessionError> {
-        // After `clear`, the framework saves a session without loading it, or without its note.
+        // After `clear`, the framework saves a session without loading it, or without its note. The decisions below need
+        // the status of the cookie's session, so it is loaded now. Under the complete layer, a call from the application
+        // itself does not concern the cookie.
         let needs_load = self.calls.request_satisfies(|request| {
             let may_be_for_cookie = self.is_complete_layer() || !request.has_complete_layer;
             request.status.is_none() && may_be_for_cookie
@@ -355,6 +363,7 @@ impl<'s> Adapter<'s> {
             return Ok(Some(alias(id)));
         }
 
+        // Only the complete layer issues aliases, and an ID under which a session is stored is not one.
         let sessions = self.calls.sessions;
         if !self.is_complete_layer() || sessions.has_entries(id.hash()) {
             return Ok(None);

@@ -117,6 +117,7 @@ impl ClusterSessionLayer {
     async fn keep_old_id(&self, request: &mut Request, new_id: SessionId) -> Result<(), SessionError> {
         let sessions = &self.store.sessions;
         let Some(record) = sessions.record(new_id.hash()) else { return Ok(()) };
+        // No client will ever have `new_id`, whatever happens to the state.
         sessions.remove_entries(new_id.hash());
 
         match request.status {
@@ -145,6 +146,7 @@ impl ClusterSessionLayer {
             return;
         }
 
+        // A `HeaderMap` removes only all values of a name together, so the allowed cookies are added again.
         let cookies: Vec<_> = headers.get_all(SET_COOKIE).iter().cloned().collect();
         headers.remove(SET_COOKIE);
         for cookie in cookies.into_iter().filter(is_allowed) {
@@ -181,7 +183,7 @@ fn cookie_with_new_id(cookie: &HeaderValue, old_id: SessionId, new_id: SessionId
 
 fn error_response<B: Default>(error: &SessionError) -> Response<B> {
     let mut response = Response::default();
-    if error.is_local() {
+    if error.is_specific_to_replica() {
         *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
         response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
     } else {
