@@ -40,8 +40,8 @@ thread_local! {
     static LEASE_STORE_CALLS: Cell<usize> = const { Cell::new(0) };
 }
 
-/// Records the duration of an actor's poll, which has just ended. Pauses all actors on this thread if they have
-/// blocked the thread for too long.
+/// Records the duration of an actor's poll, which has just ended. After a slow poll, [`are_handlers_quick`] is false
+/// for a while. If the actors have blocked the thread for a whole `TIME_SLICE`, all of them are paused.
 pub(crate) fn record_poll(poll_start: Instant) {
     let now = now();
     if now < poll_start + SLOW_POLL {
@@ -92,6 +92,7 @@ pub(crate) fn required_pause(now: Instant) -> Option<Duration> {
         CURRENT_PAUSE.set(None);
         return None;
     }
+    // The longer the pause lasts, the less often the actors check for its end.
     Some((paused_for / 2).max(MIN_PAUSE))
 }
 

@@ -4,6 +4,10 @@
 //! Once the actor is in its actix context, only the futures of that context can access it. One of those futures,
 //! the [`Pump`], passes requests to the actor and saves it. This module controls the pump through the flags in
 //! [`Requests`].
+//!
+//! With `hand_over` ([`Saving::AtMove`]), the actor is saved once, when its key moves. With `keep_state`
+//! ([`Saving::Always`]), it is saved whenever it has run. A *baseline* is the actor's encoding just after its restore,
+//! which shows whether a later save contains a change.
 
 use std::any::Any;
 use std::error::Error;
@@ -90,6 +94,7 @@ impl<A: Actor<Context = Context<A>>> ActorHooks<A> {
         }
 
         self.record_creation(&activation, previous_state.as_deref());
+        // Only an actor with `hand_over` has a state at this point.
         let handed_state = if activation.has_state() { previous_state } else { None };
         let requests = Requests::new(activation, &self.handlers.saving, baseline);
         Ok(Box::new(StartedActor::new(actor, self.handlers.clone(), requests, handed_state)))
@@ -163,6 +168,7 @@ impl<A: Actor<Context = Context<A>>> StartedActor<A> {
             } else {
                 self.poll_actor(cx)
             };
+            // The start can no longer fail, so the state need not go back to the host.
             if self.handed_state.is_some() && self.requests.activation.has_completed_start.load() {
                 self.handed_state = None;
             }
@@ -206,6 +212,8 @@ impl<A: Actor<Context = Context<A>>> StartedActor<A> {
         }
     }
 
+    /// Polls the actor's context up to three times: for its own futures, for its requests, and for a save. Is ready
+    /// when the actor has stopped, has panicked or could not be saved.
     fn poll_actor(&mut self, cx: &mut task::Context<'_>) -> Poll<Result<(), String>> {
         let mut polled = self.poll_own_futures(cx);
         if polled.is_pending() {
@@ -268,6 +276,7 @@ impl<A: Actor<Context = Context<A>>> StartedActor<A> {
         if result.is_ok() && activation.host.keeps_state() {
             self.requests.record_stop();
         } else if result.is_ok() && !activation.has_lost_state() {
+            // `handed_state` still exists only if the actor has stopped during its start.
             if self.requests.final_save.get() == FinalSave::NotSaved {
                 *lock(&activation.state) = self.handed_state.take();
             }
@@ -277,6 +286,7 @@ impl<A: Actor<Context = Context<A>>> StartedActor<A> {
         }
 
         *lock(&activation.panic) = result.err();
+        // The deadline limits how long the remaining tasks of the handlers may run.
         activation.set_stop_deadline();
     }
 

@@ -1,7 +1,8 @@
 //! The keys on a host, with their request queues and their activations (running actors).
 //!
 //! Keys are grouped by slot (shard). While requests are queued, a periodic scan, the sweep, rejects those that
-//! are about to time out.
+//! are about to time out. The deadlines of requests are on the monotonic clock, but the sweep is scheduled on the
+//! [lease clock](clock), like all timers of a host.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -54,6 +55,8 @@ impl KeyState {
     }
 
     /// Adds a request to the queue. An actor on this thread begins the request immediately if it can.
+    ///
+    /// A deletion of the key's state stops the actor instead, and stays queued until the actor has ended.
     pub(crate) fn push(&self, mut envelope: Envelope, now: clock::Reading) {
         if envelope.is_deletion()
             && let Some(activation) = &self.activation
@@ -61,7 +64,7 @@ impl KeyState {
             activation.stop(StopReason::Deleted);
             // The deletion has now begun, so it continues even if its caller gives up.
             envelope.caller.has_begun = true;
-            envelope.expires += activation.host.limits.stop_within.unwrap_or(MAX_DRAIN_TIME);
+            envelope.begin_by += activation.host.limits.stop_within.unwrap_or(MAX_DRAIN_TIME);
         }
 
         self.queue.push(envelope);
@@ -200,16 +203,16 @@ impl Keys {
         }
     }
 
-    /// Schedules a sweep for a queued request that `expires` on the monotonic clock. Returns the time of the next
-    /// sweep on the lease clock.
-    pub(crate) fn schedule_sweep(&mut self, slot: Slot, key: &Arc<str>, expires: Instant) -> Instant {
+    /// Schedules a sweep for a queued request that expires at `begin_by` on the monotonic clock. Returns the time of
+    /// the next sweep on the lease clock.
+    pub(crate) fn schedule_sweep(&mut self, slot: Slot, key: &Arc<str>, begin_by: Instant) -> Instant {
         let entry = self.get_or_add(slot, key);
         if !entry.is_in_backlog {
             entry.is_in_backlog = true;
             self.backlog.push((slot, key.clone()));
         }
 
-        let delay = sweep_delay(expires, internal::now());
+        let delay = sweep_delay(begin_by, internal::now());
         let due = clock::now() + delay;
         let next_sweep = self.next_sweep.map_or(due, |scheduled| scheduled.min(due));
         self.next_sweep = Some(next_sweep);
@@ -231,6 +234,7 @@ impl Keys {
         let monotonic_now = internal::now();
         let mut earliest_expiry: Option<Instant> = None;
         for (slot, key) in std::mem::take(&mut self.backlog) {
+            // The key may have been removed since it was listed, and even added again.
             let Some(entry) = self.get_mut(slot, &key).filter(|entry| entry.is_in_backlog) else { continue };
             let refusal = why_closed(slot).unwrap_or_else(|| entry.waiting_reason());
             let next_expiry = entry.queue.refuse_expired(monotonic_now, &refusal);
@@ -249,7 +253,7 @@ impl Keys {
     }
 }
 
-/// Returns the time until the sweep for a request that `expires`.
-fn sweep_delay(expires: Instant, monotonic_now: Instant) -> Duration {
-    expires.saturating_duration_since(monotonic_now).clamp(MIN_SWEEP_INTERVAL, MAX_SWEEP_INTERVAL)
+/// Returns the time until the sweep for a request that expires at `begin_by`.
+fn sweep_delay(begin_by: Instant, monotonic_now: Instant) -> Duration {
+    begin_by.saturating_duration_since(monotonic_now).clamp(MIN_SWEEP_INTERVAL, MAX_SWEEP_INTERVAL)
 }

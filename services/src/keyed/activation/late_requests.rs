@@ -24,8 +24,10 @@ impl Activation {
             return false;
         }
 
-        // If this actor waits for another keyed actor, that actor may need a response first, whatever the deadline.
+        // Whether any request that began before the move is still in progress.
         let has_earlier_requests = self.unanswered_requests.load() > self.late_requests.load() as usize;
+
+        // If this actor waits for another keyed actor, that actor may need a response first, whatever the deadline.
         let may_deadlock = is_nested && has_earlier_requests && self.nested_requests.load() > 0;
         if may_deadlock {
             return true;

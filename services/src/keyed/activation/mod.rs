@@ -256,6 +256,7 @@ impl Activation {
             StopReason::Idle | StopReason::Moved | StopReason::Unloaded | StopReason::Deleted => {}
             StopReason::Replaced => self.invalidate_state(Loss::Conflict, String::new()),
             StopReason::Lost => {
+                // Only an actor with fenced placement has a token.
                 let has_lost_lease = !self.permit.presence.is_revoked() && self.token.is_some();
                 let loss = if has_lost_lease { Loss::LostLease } else { Loss::HostStopped };
                 self.invalidate_state(loss, String::new());
@@ -346,6 +347,7 @@ impl Activation {
             return Ok(None);
         }
         if self.host.keeps_state() {
+            // The store has the last saved state, so only the later changes are lost.
             return Err((Loss::Unsaved, String::new()));
         }
         if let Some(loss) = known_loss {
@@ -369,7 +371,8 @@ impl Activation {
 /// After a process pause or a partition, the key's next actor may have cancelled this actor's timers. This actor is
 /// therefore not polled until its slot is open again. If it must stop instead, it stops without running its futures.
 impl Activation {
-    /// Returns whether the actor must not be polled now. The host wakes the actor when that changes.
+    /// Returns whether the actor must not be polled now. The host wakes the actor when that changes. A stopping actor
+    /// that can wait no longer is marked as possibly outdated instead.
     fn awaits_ownership(&self, now: Instant) -> bool {
         let is_permitted = self.permit.may_begin_request(now);
         let Some(stop_deadline) = self.stop_deadline.load() else {
@@ -411,8 +414,10 @@ impl Activation {
 impl Activation {
     /// Runs the actor until it ends or is no longer allowed to run.
     async fn run(self: Arc<Self>, mut body: Body) -> Ending {
+        // The timer wakes the task for the next call of `check_deadlines`, at the time `scheduled_check`.
         let mut check_timer = pin!(sleep(START_TIMEOUT));
         let mut scheduled_check = None;
+        // A copy of `self.waker`, which most polls can compare without taking the lock.
         let mut known_waker = Waker::noop().clone();
         let mut spare_handle = Some(self.clone());
 
@@ -428,6 +433,7 @@ impl Activation {
                 Ok(next_check) => next_check,
                 Err(ending) => return Poll::Ready(ending),
             };
+            // Actors that have blocked the thread must pause, so that timers and sockets get their turn.
             let pause = turns::required_pause(now.monotonic);
             if let Some(pause) = pause {
                 next_check = now.lease + pause;
@@ -450,6 +456,7 @@ impl Activation {
         })
         .await;
 
+        // The actor's `Drop` implementation may panic.
         let _ = catch(|| drop(body));
         if matches!(ending, Ending::FailedStart(_)) && !self.is_stopping() {
             sleep(FAILED_START_BACKOFF).await;
@@ -458,7 +465,8 @@ impl Activation {
     }
 
     /// Checks the host's lease and the actor's timeouts, and returns the time of the next check. If the actor
-    /// must not be polled any more, returns an error that describes how the actor ended.
+    /// must not be polled any more, returns an error that describes how the actor ended. Also begins the stop of an
+    /// actor that has been without requests for too long.
     fn check_deadlines(&self, now: Instant) -> Result<Instant, Ending> {
         if !self.permit.may_run(now) {
             self.stop(StopReason::Lost);
@@ -471,6 +479,7 @@ impl Activation {
         }
 
         if !self.is_created.load() {
+            // Until the actor exists, `last_active` is the time at which its start began.
             let start_deadline = self.last_active.load() + START_TIMEOUT;
             if start_deadline <= now {
                 return Err(Ending::FailedStart(format!("the start timed out after {START_TIMEOUT:?}")));
@@ -514,6 +523,7 @@ impl Activation {
     ) -> Poll<Ending> {
         let is_overdue = self.stop_deadline.load().is_some_and(|deadline| deadline <= now.lease);
         if is_overdue {
+            // The actor gets its last `MAX_OVERDUE_POLLS` polls without delay.
             self.overdue_polls.fetch_add(1);
             cx.waker().wake_by_ref();
         }

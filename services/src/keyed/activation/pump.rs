@@ -116,6 +116,9 @@ impl<A: Actor<Context = Context<A>>> ActorFuture<A> for Pump<A> {
 /// Following the actor's start, and stopping a quiet actor.
 impl<A: Actor<Context = Context<A>>> Pump<A> {
     /// Records what a poll of the pump proves: `started` has finished, and any `ctx.stop()` was cancelled by `stopping`.
+    ///
+    /// If the state has never changed, the actor's encoding after `started` becomes the baseline, against which later
+    /// saves detect a change.
     fn record_running(&self, actor: &A) {
         let Requests { activation, baseline, final_save, .. } = &*self.requests;
         if activation.starts_untouched.load()
@@ -124,6 +127,7 @@ impl<A: Actor<Context = Context<A>>> Pump<A> {
             activation.starts_untouched.store(false);
             baseline.replace(saver.baseline(actor, None, &self.handlers.state_types));
         }
+        // An actor that a request has started completes its start only when it begins that request.
         if activation.is_resumed.load() {
             activation.has_completed_start.store(true);
         }
@@ -151,7 +155,8 @@ impl<A: Actor<Context = Context<A>>> Pump<A> {
             return;
         }
 
-        // An actor with timers, streams or an address can run without requests, so it is never unloaded.
+        // The actor is not considered for unloading again. Either it stops now, or it has timers, streams or an
+        // address, and so can run without requests.
         activation.unloading.store(Unloading::Never);
         own_futures.detect_new(ctx);
         if !own_futures.has_any() && !ctx.connected() {
@@ -171,6 +176,7 @@ impl<A: Actor<Context = Context<A>>> Pump<A> {
             }
         }
 
+        // More requests may be queued, so the task continues after it has yielded.
         cx.waker().wake_by_ref();
         true
     }
@@ -190,8 +196,9 @@ impl<A: Actor<Context = Context<A>>> Pump<A> {
 
         // The clock is read again, because the actor's timers and earlier handlers may have blocked the thread.
         let now = clock::read();
-        let is_closed = !activation.may_begin_request(now.lease);
-        if is_closed && !activation.may_begin_late_requests(now.lease) {
+        // Late requests are those that an actor still begins while it is stopping because its key moves.
+        let takes_only_late_requests = !activation.may_begin_request(now.lease);
+        if takes_only_late_requests && !activation.may_begin_late_requests(now.lease) {
             return false;
         }
         let must_yield = now.lease >= activation.poll_start.load() + TIME_SLICE;
@@ -208,9 +215,11 @@ impl<A: Actor<Context = Context<A>>> Pump<A> {
             }
         }
 
-        let next = if is_closed { self.take_late_request(now, cx) } else { activation.queue.pop() };
+        let next =
+            if takes_only_late_requests { self.take_late_request(now, cx) } else { activation.queue.pop() };
         let Some(envelope) = next else { return false };
-        if envelope.expires <= now.monotonic || envelope.is_deletion() {
+        // A deletion has no handler. The host executes it only while the key has no actor, so its caller must retry.
+        if envelope.begin_by <= now.monotonic || envelope.is_deletion() {
             envelope.caller.refuse(Refusal::Busy);
         } else {
             self.call_handler(envelope, now.lease, actor, ctx, cx);
@@ -383,6 +392,7 @@ fn run_response<A: Actor<Context = Context<A>> + Handler<M>, M: PeerMessage>(
         instrument_response::<A, M>(&mut response, span);
     }
 
+    // The type of the response determines where actix runs it, and whether the pump can save the actor at a stop.
     let any_response: &mut dyn Any = &mut response;
     let is_actor_response = any_response.is::<ActorResponse<A, M::Result>>();
     let spawns_in_context = is_actor_response || any_response.is::<ResponseActFuture<A, M::Result>>();
@@ -403,6 +413,7 @@ fn run_response<A: Actor<Context = Context<A>> + Handler<M>, M: PeerMessage>(
 
     match receiver.try_recv() {
         Err(TryRecvError::Empty) => {
+            // The future of a response must not count as a timer or stream of the actor.
             if spawns_in_context {
                 pump.requests.own_futures.exclude_one();
             }

@@ -77,6 +77,7 @@ pub(super) struct Requests {
     running_handlers: RefCell<Option<Box<RunningHandlers>>>,
     /// The outcomes that wait for the actor's state to be saved.
     pub(super) held_responses: RefCell<Responses>,
+    /// The actor's encoding after its start, which shows whether a save contains a change.
     pub(super) baseline: RefCell<Option<Box<Baseline>>>,
     /// Whether a pending response may change and stop the actor without a save.
     pub(super) has_opaque_response: Cell<bool>,
@@ -190,6 +191,7 @@ impl Requests {
         let activation = &self.activation;
         activation.unanswered_requests.fetch_add(1);
         activation.unanswered_bytes.fetch_add(bytes);
+        // In both uses of `max`, `None` is lower than any deadline.
         let latest_deadline = activation.latest_deadline.load().max(Some(deadline));
         activation.latest_deadline.store(latest_deadline);
 
@@ -259,6 +261,7 @@ impl Requests {
 
     /// Sends the outcome of a request, or holds it until the next save.
     pub(super) fn respond(&self, caller: Caller, outcome: Outcome) {
+        // A refusal reveals nothing about the state.
         if matches!(outcome, Outcome::Refused(_)) {
             caller.send(outcome);
             return;
@@ -297,7 +300,8 @@ impl Requests {
         self.held_responses.borrow_mut().clear();
     }
 
-    /// Records the orderly end of an actor with a kept state.
+    /// Records the orderly end of an actor with a kept state: either it has nothing left to lose, or the host must
+    /// warn of an unsaved stop. [`commit_stop_and_respond`](Self::commit_stop_and_respond) changes the state itself.
     pub(super) fn record_stop(&self) {
         match self.final_change() {
             Some(_) => self.activation.set_has_state(false),
@@ -325,7 +329,8 @@ impl Requests {
         send_responses(&committed, &mut responses);
     }
 
-    /// Returns what the orderly end of the actor means for its kept state, or `None` if its last run was not saved.
+    /// Returns what the orderly end of the actor means for its kept state. [`Change::None`] leaves the saved state as
+    /// it is, whereas `None` means that the actor's last run was not saved.
     fn final_change(&self) -> Option<Change<'static>> {
         let activation = &self.activation;
         let self_stop = activation.self_stop.load();

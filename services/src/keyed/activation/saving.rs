@@ -66,7 +66,7 @@ impl<A> Saver<A> {
     }
 
     /// Returns the baseline of an actor that was restored from `stored`. If `stored` is `None`, the actor's state
-    /// is untouched.
+    /// is untouched. Returns `None` if the actor's text equals the stored text, which then serves as the baseline.
     pub(super) fn baseline(
         &self,
         actor: &A,
@@ -109,6 +109,7 @@ impl<A> Saver<A> {
             let last_request = activation.has_begun_request.load().then(|| activation.last_active.load());
             let state = State { format: &self.format, bytes: text, is_initial, last_request };
 
+            // A text that this release cannot read again is not committed.
             if is_check_due {
                 committed = types.check(&to_handed_state(state));
                 self.report_unstable_text(actor, text, activation);
@@ -142,7 +143,7 @@ impl<A> Saver<A> {
 }
 
 /// Drops the baseline after a save, if the store now has the actor's text. `is_initial` is whether that text
-/// equals the baseline.
+/// equals the baseline. Lets the host warn if that save has erased stored fields.
 #[inline]
 fn drop_obsolete_baseline(baseline: &mut Option<Box<Baseline>>, is_initial: bool, activation: &Activation) {
     let Some(current) = baseline else { return };
@@ -185,6 +186,7 @@ pub(super) fn commit(
     let changed_slots_before = store.changed.len();
     let now = activation.poll_start.load();
     store.commit(activation.slot, activation.key.text(), change, responses, now)?;
+    // If the slot was already marked as changed, the host has been woken before.
     if store.changed.len() > changed_slots_before {
         shared_store.has_work.notify_one();
     }
@@ -201,6 +203,7 @@ fn commit_after_release(
 ) {
     let mut changes = late_state.lock();
     let new_state = match change {
+        // The actor has not changed, so only the time of its last request is new.
         Change::Ran(State { is_initial: true, last_request, .. }) => {
             changes.original.clone().map(|original| HandedState { last_request, ..original })
         }

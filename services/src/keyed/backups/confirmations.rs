@@ -70,7 +70,7 @@ impl RemoteStore {
         !self.is_slow && !self.listed.is_closing
     }
 
-    /// Returns `false` while a confirmation is worth waiting for.
+    /// Returns whether a leaving host need not wait for this store: no batch is in flight, or the store is slow.
     pub(super) fn is_settled(&self) -> bool {
         self.is_slow || self.in_flight_since.is_none()
     }
@@ -136,7 +136,8 @@ impl RemoteStore {
     }
 
     /// Returns how suitable the store is for a slot, as criteria in the order of their importance. Among the healthy
-    /// stores on other machines, the slot's next owner is the best.
+    /// stores on other machines, the slot's next owner is the best. The highest rank wins, and `true` is higher than
+    /// `false`.
     pub(super) fn rank(&self, slot: Slot) -> impl Ord {
         (
             !self.is_silent,

@@ -32,10 +32,10 @@ fn delete(
     shared_store: &SharedStore,
     slot: Slot,
     key: &Arc<str>,
-    Envelope { mut caller, expires, .. }: Envelope,
+    Envelope { mut caller, begin_by, .. }: Envelope,
 ) {
     let mut store = shared_store.lock();
-    if !store.owns(slot) || expires <= now() {
+    if !store.owns(slot) || begin_by <= now() {
         drop(store);
         caller.refuse(Refusal::Moving);
         return;

@@ -3,6 +3,9 @@
 //! Usually the owners of the slots move their backups away, and retire the copies here. But an owner may have crashed,
 //! and its successor may wait for a lease. So the leaving store asks the staying stores what they have, and sends them
 //! the other copies as a *deposit*. Whatever remains unconfirmed at the end of the leave is counted as lost.
+//!
+//! Each owner of a slot writes in its own *epoch*, and that owner's store is the epoch's *writer*. A store has
+//! *promised* the highest epoch that it has seen. One history *covers* another if it includes all its changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -84,6 +87,7 @@ impl Evacuation {
         let mut requests = Vec::new();
         for (id, staying) in &mut self.stores {
             let deposit = deposits.remove(id);
+            // Skip a store with a request in flight. A deposit does not wait until the next request is due.
             let Some(next_request) = staying.next_request else { continue };
             if deposit.is_none() && now < next_request {
                 continue;
@@ -132,6 +136,7 @@ impl Evacuation {
     /// Returns whether a staying store has reported that the local copy of the slot is no longer needed.
     fn is_confirmed(&self, store: &Store, slot: Slot) -> bool {
         let local = store.describe(slot);
+        // With periodic backups, callers have also seen the changes that no backup has confirmed.
         let needed = if self.has_periodic_backups { &local.history } else { &local.confirmed };
         self.stores.values().any(|staying| {
             let Some(report) = staying.reports.get(&slot) else { return false };
@@ -143,7 +148,8 @@ impl Evacuation {
         })
     }
 
-    /// Assigns the `slots` that need a deposit to staying stores. Returns the batch for each store.
+    /// Assigns the `slots` that need a deposit to staying stores, and records them as deposited. Returns the batch
+    /// for each store.
     fn prepare_deposits(&mut self, store: &Store, slots: &[Slot], now: Instant) -> BTreeMap<HostId, Batch> {
         let max_bytes = MAX_DEPOSIT_BYTES.min(store.max_slot_bytes());
         let is_owner_fetching = store.last_claim.is_some_and(|last_claim| now < last_claim + FETCH_TIMEOUT);
@@ -164,6 +170,7 @@ impl Evacuation {
             }
 
             let has_room = |id: &HostId| deposits.get(id).is_none_or(|batch| batch.bytes < max_bytes);
+            // Rendezvous hashing chooses among the suitable stores, as it does for the slot's owner.
             let receiver = self
                 .stores
                 .iter_mut()
@@ -225,6 +232,7 @@ impl StayingStore {
         }
         let Some(report) = self.reports.get(&slot) else { return false };
 
+        // A store that owns the slot refuses deposits.
         let is_owner = !report.history.is_empty()
             && report.promised == report.history.last().epoch
             && report.promised.writer == self.writer;

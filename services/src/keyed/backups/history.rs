@@ -69,6 +69,7 @@ impl History {
     pub(super) fn includes_from(&self, other: &Self, version: Version) -> bool {
         match self.versions.iter().rfind(|listed| listed.epoch == version.epoch) {
             Some(listed) => listed.sequence >= version.sequence,
+            // An epoch that is too old to be listed counts as included, unless the copies began independently.
             None => version.epoch <= self.floor && self.origin == other.origin,
         }
     }

@@ -37,7 +37,8 @@ impl Significance {
     }
 }
 
-/// Returns the order in which two changes win a conflict. Two replicas have no majority, so the later change wins.
+/// Returns the rank of a change in a conflict. A change from the minority side of a partition loses. If that does
+/// not decide, as with two replicas, the later change wins.
 fn rank(entry: &Entry) -> impl Ord {
     (!entry.is_from_minority, change_time(entry), entry.last_change)
 }
@@ -72,6 +73,7 @@ impl SlotCopy {
             if outcome.other_wins {
                 self.set(&key, other_entry.cloned());
             }
+            // A request on either side keeps the surviving state from expiring.
             if let Some(winner) = self.get_mut(&key)
                 && let Some(last_request) = last_request
             {
@@ -80,7 +82,7 @@ impl SlotCopy {
         }
 
         self.history.join(other.history);
-        // If one side still had the states, they were not lost.
+        // If one side still had the states, they were not lost. `min` then returns that side's `None`.
         self.lost_at = self.lost_at.min(other.lost_at);
         self.last_deletion = self.last_deletion.max(other.last_deletion);
         conflicts
@@ -104,6 +106,7 @@ impl SlotCopy {
                 let loses_change = is_removed && !entry.is_untouched() && !other.has_seen(entry, self);
                 KeyOutcome { other_wins: is_removed, loses_change }
             }
+            // The same case with the sides swapped.
             (_, Some(entry)) if other_significance > own_significance => {
                 let is_removed = self.has_removed(entry, other, own_entry, expired_before);
                 let loses_change = is_removed && !entry.is_untouched() && !self.has_seen(entry, other);
@@ -158,6 +161,7 @@ impl SlotCopy {
         };
         let is_deleted = self.last_deletion.is_some_and(|deleted_at| last_use <= deleted_at + TIME_TOLERANCE);
         let is_expired = entry.last_request <= expired_before;
+        // A change from the minority side never overrules a removal.
         is_deleted || is_expired || entry.is_from_minority
     }
 }

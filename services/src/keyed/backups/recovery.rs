@@ -96,7 +96,8 @@ impl Recovery {
         now: Instant,
     ) -> Progress {
         self.drop_outdated_responses(store, known_stores);
-        let local_report = store.report(&self.claim());
+        // The local store gets the claim like any other store.
+        let local_report = store.apply_claim(&self.claim());
         let survey = CopySurvey::of(self.candidates(&local_report));
 
         if self.must_wait(&survey, known_stores, is_handed_off, now) {
@@ -176,6 +177,7 @@ impl Recovery {
             return true;
         }
 
+        // A store that is not in the registry yet may have a newer copy. The wait for it is limited by a timeout.
         let may_discover_store = known_stores.may_miss_stores && !is_latest_certain;
         let expects_missing_copy = survey.missing.is_some() && !is_handed_off;
         let may_miss_all_copies = known_stores.may_miss_stores && survey.needed.is_empty();
@@ -255,6 +257,7 @@ fn needed_copies<'r>(candidates: impl Iterator<Item = Candidate<'r>>) -> Vec<Can
     let mut needed: Vec<Candidate<'r>> = Vec::new();
     for copy in copies {
         if !needed.iter().any(|other| other.supersedes(&copy)) {
+            // A later copy can be superseded too, if it is ahead only by changes that were never confirmed.
             needed.retain(|other| !copy.supersedes(other));
             needed.push(copy);
         }

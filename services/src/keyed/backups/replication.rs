@@ -59,6 +59,7 @@ pub(crate) struct Replication {
 }
 
 impl Replication {
+    /// Returns whether this host serves without backups, because no other store stays.
     fn is_alone(&self) -> bool {
         self.may_serve_without_backup && self.remote_stores.iter().all(|remote| remote.listed.is_closing)
     }
@@ -147,10 +148,12 @@ impl Replication {
         };
         let was_slow = remote.is_slow;
         remote.record(confirmation, clock::now());
+        // A change of speed can change the best store, and a complete new backup lets the other copies be retired.
         if was_slow != remote.is_slow || confirmation.sent.iter().any(SentUpdate::is_whole_slot) {
             self.needs_review = true;
         }
 
+        // A failed batch has no verdicts, so all its updates count as missing.
         let verdicts = confirmation.verdicts.as_deref().unwrap_or_default();
         let mut store = shared_store.lock();
         for (index, update) in confirmation.sent.iter().enumerate() {
@@ -168,6 +171,7 @@ impl Replication {
         }
         shared_store.has_work.notify_one();
 
+        // A single failure of a store that was healthy is not logged.
         if let Err(error) = &confirmation.verdicts
             && was_slow
         {
@@ -176,7 +180,9 @@ impl Replication {
         }
     }
 
-    /// Adds the next update of a slot to a batch, if there is one. Returns `false` if that batch has no room.
+    /// Chooses the store for a slot's backup, and adds what that store lacks to its batch. If no store can have the
+    /// backup, the slot continues without one. Returns `false` only if the batch has no room, so that the call must
+    /// be repeated.
     fn add_update(
         &mut self,
         store: &mut Store,
@@ -254,7 +260,7 @@ impl Replication {
         let has_changed = self.last_inputs != Some(inputs);
         self.last_inputs = Some(inputs);
 
-        // A review does not request its own repetition for a slow store.
+        // `retire_copies` requests no further review for a slow store, so each tick does.
         if has_changed || self.remote_stores.iter().any(|remote| remote.is_slow) {
             self.needs_review = true;
         }
@@ -289,6 +295,8 @@ impl Replication {
             if remote.has_room(max_bytes, now) {
                 store.retire(slot, &mut remote.batch);
             }
+            // The reviews continue until the store has confirmed. A slow store must not hold up a leave, which waits
+            // for the reviews to end.
             if !remote.is_slow {
                 self.needs_review = true;
             }

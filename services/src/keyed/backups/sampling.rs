@@ -95,7 +95,7 @@ impl Sampling {
             return None;
         }
 
-        // If the peers leave, their unreadable states end up in the local store.
+        // After a failed sample, the local store is asked too. It gets the unreadable states if the peers leave.
         let is_unreadable = self.finding == Finding::Unreadable;
         let mut stores: Vec<_> = hosts
             .stores
@@ -108,6 +108,7 @@ impl Sampling {
 
         let store_ids: Vec<_> = stores.iter().map(|store| store.id.clone()).collect();
         let is_retry_due = self.retry_at.is_some_and(|retry_at| retry_at <= now);
+        // A sample is due whenever the choice of stores has changed.
         if store_ids == self.sampled_stores && !is_retry_due {
             return None;
         }
@@ -122,6 +123,7 @@ impl Sampling {
         Some(take_sample(clients, types.clone()))
     }
 
+    /// Evaluates a sample, logs its problems, and schedules another sample if this one has not cleared the host.
     /// Returns whether the host is unable to read the states.
     pub(crate) fn receive(
         &mut self,

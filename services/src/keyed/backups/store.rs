@@ -224,6 +224,7 @@ impl StoredSlot {
         if version.epoch == history.last().epoch {
             version.sequence <= acknowledged
         } else {
+            // The first backup of this epoch has included all earlier epochs.
             history.includes(version)
         }
     }
@@ -336,6 +337,7 @@ impl Store {
         let StoredSlot { copy, retired, ownership, held, .. } = self.stored_mut(slot);
         *ownership = Some(SlotOwnership { inherited, ..SlotOwnership::default() });
         *retired = History::default();
+        // A held response is dropped if the new copy may lack its change. Its caller then gets an unknown outcome.
         if conflicts == 0 {
             held.retain(|response| copy.history.includes_from(&previous_history, response.version));
         } else {
@@ -356,7 +358,8 @@ impl Store {
         }
     }
 
-    /// Drops the copy of a slot that a host without a store has taken over. Returns the number of its changed states.
+    /// Drops the copy of a slot for good, for example because a host without a store has taken over the slot.
+    /// Returns the number of its changed states.
     pub(crate) fn discard(&mut self, slot: Slot) -> usize {
         self.depose(slot);
         let states = self.changed_states(slot);

@@ -109,6 +109,8 @@ impl ByLease {
     }
 
     /// Ends the lease if it has expired, and returns whether it has just done so.
+    ///
+    /// Also measures the gaps between its calls. After a long gap, `problem` blames a blocked thread for the expiry.
     pub(crate) fn expire(&mut self, now: Instant) -> bool {
         let since_last_check = now.saturating_duration_since(self.last_expiry_check);
         self.longest_block = self.longest_block.max(since_last_check);
@@ -186,6 +188,7 @@ impl ByLease {
     ) -> Option<LeaseChange> {
         if call.is_proposal {
             self.is_proposing = false;
+            // `record_renewal` clears this flag again if the write has succeeded.
             self.may_be_stale = true;
         }
 
@@ -204,22 +207,22 @@ impl ByLease {
             }
         };
 
-        let known = self.lease.version;
+        let known_version = self.lease.version;
         let had_lease = self.lease.end.is_some();
         let has_host_list_changed = !placement.has_hosts_of(&self.lease.placement);
         match self.lease.renew(call.start, version, placement, now) {
             Renewal::Late => None,
             Renewal::WentBack => {
                 self.problem = format!(
-                    "the lease store has lost writes: its number went back from {known} to {version}"
+                    "the lease store has lost writes: its number went back from {known_version} to {version}"
                 );
                 reporter.stats.register_errors += 1;
                 reporter.warn("the lease store cannot be used until its number is raised", &self.problem);
                 had_lease.then_some(LeaseChange::Lost)
             }
             Renewal::Granted => {
-                self.record_renewal(known, now);
-                Some(LeaseChange::Renewed { has_host_list_changed, is_newer: version > known })
+                self.record_renewal(known_version, now);
+                Some(LeaseChange::Renewed { has_host_list_changed, is_newer: version > known_version })
             }
         }
     }
@@ -277,6 +280,7 @@ pub(crate) fn peer_view<'a>(
     is_in_touch: bool,
 ) -> PeerView<'a> {
     let mut unreachable = 0;
+    // The placement is abandoned unless one of its hosts may still be running.
     let mut is_abandoned = true;
     for Offer { host, .. } in placement.listed() {
         let node = host.node();

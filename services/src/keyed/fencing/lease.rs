@@ -131,6 +131,7 @@ impl Lease {
         placement: Placement,
         now: Instant,
     ) -> Renewal {
+        // The store has lost writes if it returns less than was known when the call began.
         let is_version_reused = version == self.version && placement != self.placement;
         if version < call.known_version || is_version_reused {
             self.end = None;
@@ -138,6 +139,7 @@ impl Lease {
         }
 
         let end = call.sent_at + self.length;
+        // An older version is harmless if only a concurrent call has raised `self.version`.
         if version < self.version || end <= now {
             return Renewal::Late;
         }
@@ -150,6 +152,7 @@ impl Lease {
         if version > self.version {
             self.adopt_version(version, placement, now);
         }
+        // Responses can arrive out of order, and must not shorten the lease. `None` is lower than any time.
         self.end = self.end.max(Some(end));
         Renewal::Granted
     }
@@ -170,11 +173,11 @@ impl Lease {
 
     /// Returns the oldest lease store version that may still be in use. A version is in use until all leases
     /// granted under it have expired.
-    pub(crate) fn oldest(&mut self, now: Instant) -> u64 {
+    pub(crate) fn oldest_in_use(&mut self, now: Instant) -> u64 {
         self.versions.effective_version(now).max(self.placement.oldest)
     }
 
-    /// Returns the next time at which the lease expires or [`oldest`](Self::oldest) increases.
+    /// Returns the next time at which the lease expires or [`oldest_in_use`](Self::oldest_in_use) increases.
     pub(crate) fn next_change(&self) -> Option<Instant> {
         [self.end, self.versions.next()].into_iter().flatten().min()
     }
@@ -198,7 +201,7 @@ impl Lease {
         peer_view: &PeerView<'_>,
         now: Instant,
     ) -> Option<Placement> {
-        let oldest = self.oldest(now);
+        let oldest = self.oldest_in_use(now);
         let offers = self.expected_offers(local_host, peer_view.offers, oldest);
         let due = self.proposal_time(local_host, &offers, peer_view, now)?;
         if now < due || !peer_view.is_in_touch {
@@ -216,6 +219,7 @@ impl Lease {
         now: Instant,
     ) -> Option<Instant> {
         let turn_among_offers = offers.iter().position(|offer| offer.host == *local_host)? as u32;
+        // `None` means that the list is up to date. The cases that write no heartbeat then return early with `?`.
         let change_time = self.change_time(offers, now);
         let delay = self.proposal_delay();
 
@@ -229,7 +233,8 @@ impl Lease {
 
         let reaches_half = peer_view.unreachable * 2 <= self.placement.listed().count();
         if reaches_half && let Some(turn) = self.turn_among_listed(local_host, offers) {
-            // After a lease store outage, the other hosts need time to renew their offers.
+            // After a lease store outage, the other hosts need time to renew their offers. A host without a lease
+            // reads the store five times per lease duration.
             let offers_restored = self.granted_at + self.length / 5 + delay;
             let next_heartbeat = self.version_seen_at + self.length * 2 / 3;
             let first_turn = match change_time {
@@ -246,6 +251,7 @@ impl Lease {
     }
 
     /// Returns the earliest time at which the host list may change to `offers`, or `None` if it already equals them.
+    /// Also records since when they differ.
     fn change_time(&mut self, offers: &[Offer], now: Instant) -> Option<Instant> {
         if self.placement.lists_exactly(offers) {
             self.differs_since = None;
@@ -342,7 +348,7 @@ impl Lease {
         // The other listed hosts may all be leaving too.
         let is_any_ready = successors.iter().any(|listed| offers.contains(listed));
         if !is_any_ready {
-            let oldest = self.oldest(now);
+            let oldest = self.oldest_in_use(now);
             let ready = self.placement.without_resigned(offers, oldest);
             successors.extend(ready.iter().filter(is_candidate).cloned());
         }
@@ -360,7 +366,7 @@ impl Lease {
     }
 
     fn next_placement(&mut self, offers: &[Offer], now: Instant) -> Placement {
-        let oldest = self.oldest(now);
+        let oldest = self.oldest_in_use(now);
         let version = self.version + 1;
         let mut placement = self.placement.next(version, offers, oldest);
         if self.rule == Rule::Seniority {
@@ -391,7 +397,7 @@ mod tests {
         let start = Instant::now();
         let mut lease = granted(start);
         assert_eq!(lease.end, Some(start + SECOND * 5));
-        assert_eq!([6099, 6100].map(|ms| lease.oldest(start + Duration::from_millis(ms))), [0, 1]);
+        assert_eq!([6099, 6100].map(|ms| lease.oldest_in_use(start + Duration::from_millis(ms))), [0, 1]);
     }
 
     #[test]

@@ -62,7 +62,8 @@ impl Permit {
         }
     }
 
-    /// Returns whether new actors may be started, and whether running actors may begin new requests.
+    /// Returns whether new actors may be started, and whether running actors may begin new requests. A loss of
+    /// contact is remembered, so the result stays `false` until the host has paused its slots.
     pub(crate) fn may_begin(&self) -> bool {
         let Basis::View { services, was_out_of_touch, .. } = &self.basis else {
             return self.may_run(clock::now());
@@ -105,6 +106,7 @@ impl Permit {
     /// the actor's slot before the lease expires or the node leaves.
     pub(crate) fn stop_deadline(&self) -> Option<Instant> {
         let lease_deadline = match &self.basis {
+            // The last twentieth of the lease is reserved for the handoff.
             Basis::Lease { end, length } => end.load().map(|end| end - *length / 20),
             Basis::View { .. } => None,
         };

@@ -24,13 +24,13 @@ impl FencingToken {
     /// would be reached after 69,000 years.
     pub(crate) const MAX_NUMBER: u64 = i64::MAX as u64 >> Self::START_BITS;
 
-    /// Builds a fencing token. `number` is the lease store version, and `starts` is the number of actors that
+    /// Builds a fencing token. `version` is the lease store version, and `starts` is the number of actors that
     /// the host has started under that version. Returns `None` if `starts` does not fit in the token.
-    pub(crate) fn new(number: u64, starts: u64) -> Option<Self> {
+    pub(crate) fn new(version: u64, starts: u64) -> Option<Self> {
         if starts >= 1 << Self::START_BITS {
             return None;
         }
-        Some(Self((number << Self::START_BITS) | starts))
+        Some(Self((version << Self::START_BITS) | starts))
     }
 }
 

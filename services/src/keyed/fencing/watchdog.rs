@@ -69,6 +69,7 @@ pub(crate) async fn watchdog(
     write_off_states: Option<impl Fn() -> u64>,
 ) {
     let has_keys = hosting != Hosting::Singleton;
+    // Only hosts with keys have the first stage, whose short timeout needs frequent checks.
     let interval = if has_keys { TICK_INTERVAL.min(limit / MIN_CHECKS) } else { limit / MIN_CHECKS };
     let mut missed_checks = 0_u32;
 
@@ -108,6 +109,7 @@ pub(crate) async fn watchdog(
                 "the thread of keyed actors or a job is blocked; moving them {with_or_without} their states"
             );
         } else if has_just_reached_limit {
+            // No host can take over, so this host stays. The block is logged only once.
             tracing::error!(
                 node,
                 name,
@@ -147,5 +149,6 @@ fn skip_timeout(state: &State, hosts: &Hosts) -> Option<Duration> {
         Eligibility::Drained => Some(DRAINED_SUCCESSOR_TIMEOUT),
         Eligibility::Starting | Eligibility::Joining => None,
     };
+    // A host that hands off its slots has withdrawn its offer.
     hosts.all.iter().filter(|host| !hosts.has_offer(host)).filter_map(timeout).min()
 }

@@ -38,7 +38,7 @@ const OFFER_DELAY: Duration = Duration::from_secs(1);
 /// version numbers cannot be compared between hosts.
 pub(crate) struct ByView {
     /// The version of `placement`.
-    number: u64,
+    version: u64,
     pub(crate) placement: Placement,
     /// For each recent version, the time at which the owners of all earlier versions are assumed to have stopped.
     versions: VersionHistory,
@@ -62,7 +62,7 @@ pub(crate) struct ByView {
 impl ByView {
     pub(crate) fn new(now: Instant) -> Self {
         Self {
-            number: 0,
+            version: 0,
             placement: Placement::default(),
             versions: VersionHistory::default(),
             started: now,
@@ -87,21 +87,23 @@ impl ByView {
             return false;
         }
 
-        self.number += 1;
-        self.placement = self.placement.next(self.number, offers, oldest);
-        self.versions.record(self.number, now + PREVIOUS_OWNER_RETENTION);
-        slots.apply(self.number, &self.placement, self.is_new(now), now);
+        self.version += 1;
+        self.placement = self.placement.next(self.version, offers, oldest);
+        self.versions.record(self.version, now + PREVIOUS_OWNER_RETENTION);
+        slots.apply(self.version, &self.placement, self.is_new(now), now);
         true
     }
 
-    /// Returns whether the node has joined its peers since the last call.
+    /// Updates `is_detached` and `is_presumed_alone`. Returns whether the node has joined its peers since the last
+    /// call, in which case the startup delay begins again.
     pub(crate) fn follow_join(&mut self, node: &Cluster, now: Instant) -> bool {
         let join_state = node.join_state();
         let was_detached = self.is_detached;
         self.is_detached = !join_state.is_ready() || is_barred_from_work(node);
         let has_attached = was_detached && !self.is_detached;
 
-        // The flag lasts until this host has seen the join, which may happen between two reads.
+        // The node stops being presumed alone when it joins, possibly just after `join_state` was read. This host's
+        // flag therefore stays set until this host has seen the join.
         let has_peers = join_state == JoinState::Joined;
         let has_found_peers = self.is_presumed_alone && has_peers;
         self.is_presumed_alone = !has_peers && (self.is_presumed_alone || is_presumed_alone(node));
@@ -120,10 +122,10 @@ impl ByView {
         self.join_gate.is_open(node, name) && (is_known_to_peers || is_first_host)
     }
 
-    /// Makes the unused slots wait for the hosts that have just been discovered.
+    /// Makes the slots in which no actor has run wait for the hosts that are in `hosts`, but not in `before`.
     pub(crate) fn follow_hosts(&self, before: &Hosts, hosts: &Hosts, slots: &mut Slots, now: Instant) {
-        // The entry of a starting host appears before its offer. But if this host is new itself, a
-        // host without an offer may also be a leaving host that still holds states.
+        // A discovered host without an offer is usually just starting, and owns nothing. But if this host is new or
+        // was alone, it may also be a leaving host that still holds states.
         let asks_hosts_without_offer = self.is_new(now) || before.all.len() <= 1;
         let discovered: Vec<_> = hosts
             .all
@@ -151,6 +153,7 @@ pub(crate) fn forget_gone_owners(slots: &mut Slots, view: &View, now: Instant) {
         let id = period.host.node();
         match view.get(id.name()).filter(|member| member.id == id) {
             Some(member) => member.state.is_gone(),
+            // The node may only be unknown so far, and gets the grace period to appear.
             None => grace_until.is_none_or(|until| until <= now),
         }
     });

@@ -36,6 +36,7 @@ impl LastHost {
         needs_successor: bool,
         now: Instant,
     ) {
+        // After Ctrl-C on a node without seeds and peers, no successor will come.
         if internal::stops_alone(node) {
             self.gives_up_at.get_or_insert(now);
             return;

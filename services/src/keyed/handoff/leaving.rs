@@ -51,16 +51,17 @@ struct LeaveDeadlines {
 }
 
 impl LeaveDeadlines {
-    fn new(now: Instant, within: Duration) -> Self {
-        let deadline = now + within;
-        let sending_time = (within / 5).min(MAX_SENDING_TIME);
+    fn new(now: Instant, timeout: Duration) -> Self {
+        let deadline = now + timeout;
+        // The actors must stop when only `sending_time` is left. The next three deadlines divide that time.
+        let sending_time = (timeout / 5).min(MAX_SENDING_TIME);
         Self {
-            suspend: now + within / 3,
+            suspend: now + timeout / 3,
             stop_actors: deadline - sending_time,
             find_successor: deadline - sending_time * 6 / 10,
             send_states: deadline - sending_time * 3 / 10,
             finish: deadline - sending_time / 10,
-            cancel: now + within.max(ANNOUNCEMENT_TIME) * 2,
+            cancel: now + timeout.max(ANNOUNCEMENT_TIME) * 2,
         }
     }
 }
@@ -94,10 +95,10 @@ struct LoggedWait {
 }
 
 impl Leaving {
-    /// `within` is the time allowed for the node's leave, or `None` if the node only stops hosting.
-    pub(crate) fn new(within: Option<Duration>, now: Instant) -> Self {
-        let announcement_time = match within {
-            Some(within) => ANNOUNCEMENT_TIME.min(within / 3),
+    /// `timeout` is the time allowed for the node's leave, or `None` if the node only stops hosting.
+    pub(crate) fn new(timeout: Option<Duration>, now: Instant) -> Self {
+        let announcement_time = match timeout {
+            Some(timeout) => ANNOUNCEMENT_TIME.min(timeout / 3),
             None => ANNOUNCEMENT_TIME,
         };
         Self {
@@ -113,26 +114,29 @@ impl Leaving {
     }
 
     /// Returns the time by which the actors must have stopped if a leave begins now.
-    pub(crate) fn stop_deadline(within: Duration, now: Instant) -> Instant {
-        LeaveDeadlines::new(now, within.min(MAX_DURATION)).stop_actors
+    pub(crate) fn stop_deadline(timeout: Duration, now: Instant) -> Instant {
+        LeaveDeadlines::new(now, timeout.min(MAX_DURATION)).stop_actors
     }
 
-    /// Adds a request to leave. Returns the time by which the actors must have stopped, if it sets one.
+    /// Adds a request to leave, whose `done` is notified at the end of the handoff.
+    ///
+    /// With a `timeout`, the node is leaving, and the result is the time by which the actors must have stopped.
+    /// Without one, the node only stops hosting, which cannot be cancelled.
     pub(crate) fn request(
         &mut self,
-        within: Option<Duration>,
+        timeout: Option<Duration>,
         done: Option<oneshot::Sender<()>>,
         now: Instant,
     ) -> Option<Instant> {
         if let Some(done) = done {
             self.waiters.push(done);
         }
-        let Some(within) = within else {
+        let Some(timeout) = timeout else {
             self.is_permanent = true;
             return None;
         };
 
-        let deadlines = LeaveDeadlines::new(now, within.min(MAX_DURATION));
+        let deadlines = LeaveDeadlines::new(now, timeout.min(MAX_DURATION));
         self.deadlines = Some(deadlines);
         Some(deadlines.stop_actors)
     }
@@ -170,7 +174,7 @@ impl Leaving {
         self.deadlines.is_some_and(|deadlines| deadlines.suspend <= now)
     }
 
-    pub(crate) fn is_over(&self, now: Instant) -> bool {
+    pub(crate) fn has_timed_out(&self, now: Instant) -> bool {
         self.deadlines.is_some_and(|deadlines| deadlines.finish <= now)
     }
 
@@ -178,6 +182,8 @@ impl Leaving {
         !self.is_permanent && self.deadlines.is_some_and(|deadlines| deadlines.cancel <= now)
     }
 
+    /// Returns whether the host may keep waiting for its backups to move. A leave's own deadline ends that wait, but
+    /// `stop_hosting` has no deadline and needs a limit here.
     pub(crate) fn may_wait_for_backups(&self, now: Instant) -> bool {
         self.has_deadline() || now < self.began + STATE_RETENTION
     }
@@ -232,14 +238,15 @@ impl Leaving {
         self.deadlines.is_some()
     }
 
-    /// Returns the time by which this host must know which of its successors respond.
+    /// Returns the time by which this host must know which of its successors respond. That is half-way to the
+    /// `suspend` deadline, which leaves the other half for the write to the lease store.
     pub(crate) fn ping_deadline(&self) -> Option<Instant> {
         let time_to_suspend = self.deadlines?.suspend.saturating_duration_since(self.began);
         Some(self.began + time_to_suspend / 2)
     }
 
     /// Returns whether the host has had nothing to hand off for at least `LINGER`.
-    pub(crate) fn is_drained(&self, now: Instant) -> bool {
+    pub(crate) fn has_stayed_drained(&self, now: Instant) -> bool {
         self.drained_since.is_some_and(|since| since + LINGER <= now)
     }
 

@@ -134,7 +134,8 @@ impl Partitions {
     }
 
     /// Returns whether this host must not serve yet, because it has returned from a partition and may not know
-    /// the stores of the other side.
+    /// the stores of the other side. The first call after the return starts that wait. The call that ends the wait
+    /// also resets [`has_returned`](Self::has_returned).
     pub(crate) fn awaits_reunion(&mut self, node: &Cluster, knows_all_hosts: bool, now: Instant) -> bool {
         if !self.has_returned(&node.downgrade()) {
             return false;
@@ -172,10 +173,14 @@ impl Partitions {
         self.outnumbered_since().is_some_and(|since| now < since + MINORITY_TIMEOUT)
     }
 
-    /// Decides a conflict with the states that `sender` hands off. The side with more hosts wins.
+    /// Decides a conflict between this host, the receiver, and the states that `sender` hands off. The side with more
+    /// hosts wins.
     pub(crate) fn winner(&self, sender: &NodeId) -> Winner {
+        // The handoff itself proves that the sender has returned.
         let has_returned = |lost: &&LostHost| lost.returned_at.is_some() || lost.node == *sender;
-        let Some(returned_host) = self.lost_hosts.iter().find(has_returned) else { return Winner::Unpaused };
+        let Some(returned_host) = self.lost_hosts.iter().find(has_returned) else {
+            return Winner::UnpausedHost;
+        };
 
         let mut lost_together = self.lost_hosts.iter().filter(|lost| lost.is_lost_with(returned_host));
         // A host that has not returned may have crashed, so it does not count for the other side.
@@ -188,7 +193,8 @@ impl Partitions {
         } else if self.lost_hosts.iter().any(|lost| lost.node == *sender) {
             Winner::Receiver
         } else {
-            Winner::Unpaused
+            // The sender was never cut off from this host, so the partition does not decide.
+            Winner::UnpausedHost
         }
     }
 }

@@ -126,12 +126,13 @@ impl Handoffs {
         }
     }
 
-    /// Returns the release requests that are due. `number` is the latest lease store version.
+    /// Returns the release requests that are due, and records them as in flight. `version` is the latest lease store
+    /// version.
     pub(crate) fn ask_previous_owners(
         &mut self,
         node: &Cluster,
         slots: &Slots,
-        number: u64,
+        version: u64,
         has_store: bool,
         now: Instant,
     ) -> Vec<impl Future<Output = ReleaseResponse> + use<>> {
@@ -149,8 +150,12 @@ impl Handoffs {
             let Some(peer) = peer_of(node, &host) else { continue };
 
             let requested_slots = wait_ids.keys().copied().collect();
-            let release =
-                Release { from: slots.local_host.clone(), number, slots: requested_slots, max_bytes };
+            let release = Release {
+                from: slots.local_host.clone(),
+                number: version,
+                slots: requested_slots,
+                max_bytes,
+            };
             requests.in_flight = Some(wait_ids);
             requests.retry_at = Some(now + TICK_INTERVAL);
             requests.unanswered_since.get_or_insert(now);
@@ -161,7 +166,8 @@ impl Handoffs {
         due
     }
 
-    /// Ends a release request. Returns the slots that it has named, each with its `wait_id`.
+    /// Ends a release request, decides when to repeat it, and handles its error. Returns the slots that it has named,
+    /// each with its `wait_id`.
     pub(crate) fn finish_request(
         &mut self,
         ReleaseResponse { host, result, variant }: &ReleaseResponse,
@@ -202,7 +208,7 @@ impl Handoffs {
             Err(error) => tracing::debug!(?host, %error, "previous owner did not release its slots"),
         }
 
-        // A slot that has moved on could not be released while this request was in flight.
+        // If a slot has moved on to a third host, this host could not release it while this request was in flight.
         if wait_ids.keys().any(|slot| slots.phase(*slot) == Phase::Elsewhere) {
             self.notify_waiting_hosts();
         }
@@ -214,7 +220,7 @@ impl Handoffs {
     ///
     /// In best-effort placement, the new owner of a slot may not know that this host was the previous owner.
     /// Such new owners are notified too.
-    pub(crate) fn send_updates(&mut self, node: &Cluster, slots: &Slots, number: u64, now: Instant) {
+    pub(crate) fn send_updates(&mut self, node: &Cluster, slots: &Slots, version: u64, now: Instant) {
         let mut unclaimed = BTreeMap::new();
         let is_reminder_due = self.last_reminder.is_none_or(|last| now >= last + TICK_INTERVAL);
         if slots.mode == PlacementMode::BestEffort && is_reminder_due {
@@ -230,7 +236,8 @@ impl Handoffs {
             let Some(peer) = peer_of(node, &host) else { continue };
 
             let unclaimed = unclaimed.remove(&host).unwrap_or_default();
-            let update = HostUpdate { from: slots.local_host.clone(), number, unclaimed, acknowledged };
+            let update =
+                HostUpdate { from: slots.local_host.clone(), number: version, unclaimed, acknowledged };
             // A host that misses the update retries, or reads the lease store, slightly later.
             let _ = unlogged(peer).send(&update);
         }
@@ -257,8 +264,8 @@ pub(crate) enum ReleaseVariant {
 
 type ReleaseResult = Result<(Releases, BusyList), AskError>;
 
-/// Sends a release request, and falls back to older variants if the peer does not support it. Returns the
-/// response, and the variant that was used.
+/// Sends a release request as the given `variant`, and falls back to older variants if the peer does not support it.
+/// Returns the response, and the variant that was used.
 async fn request_release(
     peer: Peer,
     request: EarlyRelease,

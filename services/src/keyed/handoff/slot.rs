@@ -14,7 +14,9 @@
 //!
 //! A slot is a shard of keys. When it moves, the saved states of its actors move with it. One host at a time has
 //! *custody* of those states, and counts any that are lost. The *generation* increases with each owner, and so shows
-//! which of two sets of states is newer.
+//! which of two sets of states is newer. In best-effort placement, each owner adds one when it opens the slot. In
+//! fenced placement, the generation is the last placement version in which the owner had the slot. States that a host
+//! stores without custody are only a *copy*.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -181,11 +183,18 @@ pub(crate) struct SlotState {
 
 /// Methods that handle changes in the slot's ownership.
 impl SlotState {
-    /// Takes ownership of the slot, and starts waiting for the owners of the earlier `periods`. If `asks_all` is set,
-    /// the slot waits for all other hosts too.
-    pub(crate) fn gain(&mut self, periods: Vec<OwnershipPeriod>, asks_all: bool, min_generation: u64) {
-        let awaiting =
-            if asks_all { Awaiting::AllHosts { asked: Vec::new() } } else { Awaiting::PreviousOwners };
+    /// Takes ownership of the slot, and starts waiting for the owners of the earlier `periods`, or for all hosts.
+    pub(crate) fn gain(
+        &mut self,
+        periods: Vec<OwnershipPeriod>,
+        waits_for_all_hosts: bool,
+        min_generation: u64,
+    ) {
+        let awaiting = if waits_for_all_hosts {
+            Awaiting::AllHosts { asked: Vec::new() }
+        } else {
+            Awaiting::PreviousOwners
+        };
         self.begin_wait(awaiting);
         self.previous_owners = periods
             .into_iter()
@@ -193,17 +202,18 @@ impl SlotState {
             .collect();
 
         self.min_generation = min_generation;
+        // An earlier handoff to another host no longer matters, but states that this host holds stay its own.
         if !self.has_custody() {
             self.custody = Custody::Unknown;
         }
     }
 
-    /// Gives up ownership of the slot. `last_number` is the last placement version in which this host owned it.
-    pub(crate) fn give_up(&mut self, mode: PlacementMode, last_number: u64, now: Instant) {
+    /// Gives up ownership of the slot. `last_version` is the last placement version in which this host owned it.
+    pub(crate) fn give_up(&mut self, mode: PlacementMode, last_version: u64, now: Instant) {
         if self.phase == Phase::Open {
             self.custody = Custody::Held;
             if mode == PlacementMode::Fenced {
-                self.generation = last_number;
+                self.generation = last_version;
             }
         }
         self.end_wait(mode);
@@ -272,6 +282,8 @@ impl SlotState {
         self.awaiting = Awaiting::PreviousOwners;
     }
 
+    /// Returns whether a later owner may have had newer states. In best-effort placement, the order of the owners is
+    /// unknown, so states in custody never count as stale.
     fn has_stale_states(&self, mode: PlacementMode) -> bool {
         let is_copy = !self.has_custody();
         if is_copy {
@@ -280,20 +292,20 @@ impl SlotState {
         mode == PlacementMode::Fenced && self.generation < self.min_generation
     }
 
-    /// Closes an open slot until its states have been recovered again. `number` is the current placement version.
-    pub(crate) fn reopen(&mut self, mode: PlacementMode, number: u64) {
+    /// Closes an open slot until its states have been recovered again. `version` is the current placement version.
+    pub(crate) fn reopen(&mut self, mode: PlacementMode, version: u64) {
         match mode {
             PlacementMode::BestEffort => self.pause(),
             PlacementMode::Fenced => {
                 self.custody = Custody::Held;
-                self.generation = number;
+                self.generation = version;
                 self.begin_wait(Awaiting::PreviousOwners);
             }
         }
     }
 
-    /// Returns whether the slot is waiting, although no other host can own it.
-    pub(crate) fn is_free(&self, knows_all_hosts: bool) -> bool {
+    /// Returns whether a waiting slot can be opened, because no other host can own it.
+    pub(crate) fn is_ready_to_open(&self, knows_all_hosts: bool) -> bool {
         let is_handed_off = matches!(self.awaiting, Awaiting::Nobody);
         let is_released_by_all = knows_all_hosts && self.previous_owners.is_empty();
         self.phase == Phase::Waiting && !self.is_draining && (is_handed_off || is_released_by_all)
@@ -309,11 +321,14 @@ impl SlotState {
 
     pub(crate) fn open(&mut self, mode: PlacementMode, now: Instant) {
         self.end_wait(mode);
+
+        // The slot counts as used only if it has states, or if this host has custody of the results of that use.
         let continues_use = self.is_used && self.has_custody();
         self.is_used = continues_use || !self.states.is_empty();
 
         self.phase = Phase::Open;
         self.since = Some(now);
+        // Custody is tracked only while the slot is not open.
         self.custody = Custody::Unknown;
         if mode == PlacementMode::BestEffort {
             self.generation = self.generation.saturating_add(1);

@@ -22,7 +22,7 @@ pub(crate) struct Slots {
     pub(crate) mode: PlacementMode,
     rule: Rule,
     /// The version of the most recently applied placement.
-    number: u64,
+    version: u64,
     table: SlotTable<SlotState, Summary>,
     /// The actions that the host has yet to execute.
     actions: Vec<(Slot, SlotAction)>,
@@ -40,7 +40,7 @@ impl Slots {
             local_host,
             mode,
             rule,
-            number: 0,
+            version: 0,
             table: SlotTable::new(rule.slots()),
             actions: Vec::new(),
             awaits_placement: true,
@@ -111,12 +111,18 @@ impl Slots {
     }
 
     /// Applies a new placement. Gives up the slots that are now assigned to other hosts, and starts waiting
-    /// for the previous owners of newly assigned slots. If `is_new` is set, this host does not know the
-    /// previous owners, so it asks all hosts.
-    pub(crate) fn apply(&mut self, number: u64, placement: &Placement, is_new: bool, now: Instant) {
+    /// for the previous owners of newly assigned slots. A host that may not know the previous owners sets
+    /// `waits_for_all_hosts`.
+    pub(crate) fn apply(
+        &mut self,
+        version: u64,
+        placement: &Placement,
+        waits_for_all_hosts: bool,
+        now: Instant,
+    ) {
         self.awaits_placement = false;
         let owners = placement.owners(self.rule);
-        let previous_number = std::mem::replace(&mut self.number, number);
+        let previous_version = std::mem::replace(&mut self.version, version);
         // The placement does not show the owners before its oldest version, and they may have had newer states.
         let min_generation = match self.mode {
             PlacementMode::Fenced => placement.oldest.saturating_sub(1),
@@ -131,26 +137,27 @@ impl Slots {
                 other_periods.extend(owners.previous(slot).filter(|period| period.host != self.local_host));
             }
 
-            // Another host may have owned the slot in a placement version that this host missed.
-            let has_missed_owner = other_periods.iter().any(|period| period.until > previous_number);
+            // Another host may have owned the slot in a placement version that this host missed. The slot is then
+            // given up and gained again, so that it waits for that host.
+            let has_missed_owner = other_periods.iter().any(|period| period.until > previous_version);
             if state.phase != Phase::Elsewhere && (!is_own || has_missed_owner) {
-                state.give_up(self.mode, previous_number, now);
+                state.give_up(self.mode, previous_version, now);
                 self.actions.push((slot, SlotAction::Stop(StopReason::Moved)));
             }
             if is_own && state.phase == Phase::Elsewhere {
-                state.gain(other_periods, is_new, min_generation);
+                state.gain(other_periods, waits_for_all_hosts, min_generation);
             }
         }
     }
 
     /// Applies a new placement version that lists the same hosts as the previous version. This is cheaper
     /// than [`apply`](Self::apply).
-    pub(crate) fn renew(&mut self, number: u64, placement: &Placement, now: Instant) {
+    pub(crate) fn renew(&mut self, version: u64, placement: &Placement, now: Instant) {
         if self.awaits_placement {
-            let is_new = false;
-            self.apply(number, placement, is_new, now);
+            let waits_for_all_hosts = false;
+            self.apply(version, placement, waits_for_all_hosts, now);
         } else {
-            self.number = number;
+            self.version = version;
         }
     }
 
@@ -160,7 +167,7 @@ impl Slots {
         for (slot, state) in (0..).zip(self.table.iter_mut()) {
             state.owner = None;
             if state.phase != Phase::Elsewhere {
-                state.give_up(self.mode, self.number, now);
+                state.give_up(self.mode, self.version, now);
                 state.drop_states(loss);
                 self.actions.push((slot, SlotAction::Stop(StopReason::Lost)));
             }
@@ -190,16 +197,16 @@ impl Slots {
 
     /// Adds `hosts` as previous owners to some slots. Only the slots that are waiting for a release from all
     /// other hosts are affected. Used only in best-effort placement.
-    pub(crate) fn ask_all(&mut self, hosts: &[HostId]) {
+    pub(crate) fn wait_for_all(&mut self, hosts: &[HostId]) {
         let local_host = self.local_host.clone();
         for state in self.unless_settled_mut() {
-            state.ask_all(hosts.iter().filter(|host| **host != local_host));
+            state.wait_for_all(hosts.iter().filter(|host| **host != local_host));
         }
     }
 
     /// Records `host` as a previous owner of `slots`. Called when `host` reports that it has not handed off
     /// those slots yet. Used only in best-effort placement.
-    pub(crate) fn ask_for(&mut self, host: &HostId, slots: &[Slot], now: Instant) {
+    pub(crate) fn wait_for_host(&mut self, host: &HostId, slots: &[Slot], now: Instant) {
         for &slot in slots {
             if let Some(state) = self.table.get_mut(usize::from(slot))
                 && state.phase != Phase::Elsewhere
@@ -248,7 +255,7 @@ impl Slots {
     ) -> bool {
         let Some(state) = self.table.get_mut(usize::from(slot)) else { return false };
         let is_awaited = state.wait_id == wait_id && state.phase != Phase::Elsewhere;
-        if !is_awaited && !state.forwards(&handoff) {
+        if !is_awaited && !state.must_forward(&handoff) {
             return false;
         }
 
@@ -256,6 +263,7 @@ impl Slots {
         drop_unreadable(&mut handoff);
 
         if !is_awaited {
+            // The slot has moved on, and this host passes the states to its next owner.
             state.receive_late(self.mode, handoff);
         } else if self.mode == PlacementMode::Fenced {
             state.receive_fenced(sender, handoff);
@@ -274,10 +282,11 @@ impl Slots {
     pub(crate) fn open_ready(&mut self, knows_all_hosts: bool, now: Instant) {
         let free_slots: Vec<Slot> = (0..)
             .zip(self.unless_settled())
-            .filter(|(_, state)| state.is_free(knows_all_hosts))
+            .filter(|(_, state)| state.is_ready_to_open(knows_all_hosts))
             .map(|(slot, _)| slot)
             .collect();
 
+        // With `keep_state`, the host opens each slot itself, once it has recovered the slot's states.
         if let Some(recoverable) = &mut self.recoverable {
             *recoverable = free_slots;
             return;
@@ -299,7 +308,7 @@ impl Slots {
 
     /// Pauses an open slot whose states another host has claimed.
     pub(crate) fn reopen(&mut self, slot: Slot) {
-        self.table[usize::from(slot)].reopen(self.mode, self.number);
+        self.table[usize::from(slot)].reopen(self.mode, self.version);
         self.actions.push((slot, SlotAction::Pause));
     }
 
@@ -328,6 +337,7 @@ impl Slots {
                 continue;
             }
 
+            // States that fit into no response are dropped. A slot that only misses this response waits for the next.
             state.shrink_to(max_bytes);
             if bytes + state.state_bytes() <= max_bytes {
                 bytes += state.state_bytes();

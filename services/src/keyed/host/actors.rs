@@ -2,6 +2,9 @@
 //!
 //! A new actor gets its state from one of two places. With `keep_state`, the state is in the node's store
 //! ([`SharedStore`]). With `hand_over`, it waits in the key's slot (shard).
+//!
+//! A *straggler* is an actor that is still running after its slot has been released to another host. A state is
+//! *untouched* if it has never changed since the key's first start.
 
 use std::sync::Arc;
 
@@ -52,7 +55,7 @@ struct ActivationEnded {
 /// Starting actors.
 impl Host {
     /// Starts the actor for a key that has queued requests, or for a singleton. Does nothing if the key already
-    /// has an actor, or if its slot is not open.
+    /// has an actor, or if its slot is not open. Forgets a key that is left with neither an actor nor requests.
     pub(super) fn start_if_wanted(&mut self, slot: Slot, key: &Arc<str>, ctx: &mut Context<Self>) {
         let is_singleton = self.settings.hosting == Hosting::Singleton;
         let is_wanted =
@@ -80,7 +83,10 @@ impl Host {
         activation
     }
 
-    /// Returns `None` if no actor was started.
+    /// Starts the key's actor, after it has executed the queued deletions of the key's state.
+    ///
+    /// Returns `None` if no actor was started. The queued requests then keep waiting if the host may start no actor
+    /// in the slot now, and are refused if the obstacle concerns this key.
     fn start_actor(
         &mut self,
         slot: Slot,
@@ -112,9 +118,8 @@ impl Host {
         let mut token = None;
         if let PlacementSource::Lease(by_lease) = &mut self.source {
             token = by_lease.next_token();
-            // All fencing tokens for this lease store version are used up. More become available with the next
-            // version.
             if token.is_none() {
+                // All fencing tokens for this lease store version are used up. The next version has new ones.
                 queue.refuse_all(&Refusal::Busy);
                 return None;
             }
@@ -154,6 +159,7 @@ impl Host {
         Ok(initial_state)
     }
 
+    /// Takes the key's state from its slot, and counts the new actor there.
     fn take_handed_state(&mut self, slot: Slot, key: &Arc<str>) -> Result<InitialState, Rejection> {
         let running_actors = self.keys.shared.running_actors.load();
         let max_keys = self.settings.max_keys;
@@ -221,10 +227,12 @@ impl Host {
         self.warn("a new key was refused", rejection);
     }
 
+    /// Gives the state to a new actor, and sets the flags that say how that state is protected.
     fn set_initial_state(&self, activation: &Activation, slot: Slot, state: Option<HandedState>) {
         if let Some(shared_store) = self.shared_store() {
             let has_changed = shared_store.lock().has_changed(slot, &activation.key);
             activation.starts_untouched.store(!has_changed);
+            // The store keeps the state of an unloaded actor, but a resumed actor must run without requests.
             if !self.settings.resumes_after_move {
                 activation.unloading.store(Unloading::Allowed);
             }
@@ -341,6 +349,7 @@ impl Handler<ActivationEnded> for Host {
             activation.queue.refuse_all(&Refusal::Elsewhere(new_owner));
         }
         self.report_ending(&activation, ending);
+        // A slot stops counting its stragglers when it is released.
         if !activation.is_straggler() {
             self.record_end_in_slot(slot);
         }

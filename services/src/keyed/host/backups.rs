@@ -16,7 +16,7 @@ use crate::keyed::backups::sampling::Sample;
 use crate::keyed::backups::store::SharedStore;
 use crate::keyed::clock;
 use crate::keyed::handoff::slot::Phase;
-use crate::placement::hashing::HostId;
+use crate::placement::hashing::{HostId, Slot};
 
 impl Host {
     /// Returns the node's store, or `None` if the actors do not use `keep_state`.
@@ -44,8 +44,9 @@ impl Host {
         }));
     }
 
-    /// Performs the periodic work on backups.
+    /// Updates what the store knows about the host's situation, expires states, and sends the pending backups.
     pub(super) fn maintain_backups(&mut self, now: Instant, ctx: &mut Context<Self>) {
+        // Computed first, because `backups` borrows the host.
         let may_serve_without_backup = self.keeps_state() && self.may_serve_without_backup(now);
         let Some(backups) = &mut self.backups else { return };
         backups.set_closing(self.leaving.is_some(), &self.inner, &self.settings.name);
@@ -60,6 +61,7 @@ impl Host {
         let may_expire = |slot| self.slots.phase(slot) == Phase::Open && !self.busy_keys.has_any_in(slot);
         server.store.expire(may_expire, now);
 
+        // A host that has not joined may be running beside a cluster, so its changes must lose in a merge.
         let has_not_joined = match &self.source {
             PlacementSource::View(by_view) => by_view.is_detached || by_view.is_presumed_alone,
             PlacementSource::Lease(_) => false,
@@ -87,6 +89,7 @@ impl Host {
                 !may_miss_hosts && !self.partitions.is_newly_outnumbered(now)
             }
             PlacementSource::Lease(by_lease) => {
+                // A host that the lease store lists, but the registry lacks, may be on the other side.
                 let has_lease = by_lease.lease.end.is_some();
                 let is_in_registry = |host: &HostId| self.hosts.all.binary_search(host).is_ok();
                 has_lease && by_lease.lease.placement.listed().all(|offer| is_in_registry(&offer.host))
@@ -94,7 +97,8 @@ impl Host {
         }
     }
 
-    /// Sends the pending backups, and the responses that need not wait any longer.
+    /// Sends the pending backups, and the responses that need not wait any longer. Also pauses the slots that the
+    /// store has lost to a peer.
     fn send_backups(&mut self, ctx: &mut Context<Self>) {
         let Some(Backups { server, replication, .. }) = &mut self.backups else { return };
         let Some(node) = self.inner.node.upgrade() else { return };
@@ -116,20 +120,25 @@ impl Host {
             caller.send(outcome);
         }
 
-        // Such slots are paused until this host has recovered their states again.
         if !slots_claimed_by_peers.is_empty() {
-            for slot in slots_claimed_by_peers {
-                self.slots.reopen(slot);
-            }
-            self.apply_slot_actions(ctx);
-            self.advance_soon();
+            self.pause_until_recovered(slots_claimed_by_peers, ctx);
         }
+    }
+
+    /// Pauses open slots that a peer has claimed, until this host has recovered their states again.
+    fn pause_until_recovered(&mut self, slots: Vec<Slot>, ctx: &mut Context<Self>) {
+        for slot in slots {
+            self.slots.reopen(slot);
+        }
+        self.apply_slot_actions(ctx);
+        self.advance_soon();
     }
 
     fn handle_confirmation(&mut self, confirmation: &Confirmation) {
         let Some(Backups { server, replication, .. }) = &mut self.backups else { return };
         replication.confirm(&server.store, confirmation, &mut self.reporter.borrow_mut());
 
+        // A leave waits for the backups, and so do the receipts for the states that a previous owner has sent late.
         if self.leaving.is_some() || self.busy_keys.awaited.awaits_backup() {
             self.advance_soon();
         }

@@ -23,6 +23,7 @@ impl Host {
     /// Recomputes the placement if the set of ready hosts has changed, and opens the slots that no other host
     /// can still own.
     pub(super) fn update_best_effort_placement(&mut self, node: &Cluster, now: Instant) {
+        // The clone keeps `was_out_of_touch` from borrowing the host.
         let permit = self.permit.clone();
         let Basis::View { was_out_of_touch, .. } = &permit.basis else { return };
         self.update_offer_after_join(node, now);
@@ -36,6 +37,7 @@ impl Host {
         }
         let startup_delay_end = by_view.startup_delay_end;
 
+        // A host that is out of touch cannot tell which previous owners are gone, so it opens no slot.
         let is_out_of_touch = !self.inner.is_up_to_date() || self.awaits_stores_after_partition(node, now);
         if is_out_of_touch {
             was_out_of_touch.store(true);
@@ -44,12 +46,13 @@ impl Host {
         let view = node.view();
         self.pause_slots_after_lost_contact(was_out_of_touch, view.local().incarnation);
 
-        self.slots.ask_all(&self.hosts.all);
+        self.slots.wait_for_all(&self.hosts.all);
         forget_gone_owners(&mut self.slots, &view, now);
 
         // The startup delay lets hosts that start together discover each other.
-        let is_settled = self.has_synced_registry() && (startup_delay_end <= now || view.alive_count() == 1);
-        self.slots.open_ready(is_settled, now);
+        let knows_all_owners =
+            self.has_synced_registry() && (startup_delay_end <= now || view.alive_count() == 1);
+        self.slots.open_ready(knows_all_owners, now);
         if now < startup_delay_end {
             self.advance_at(startup_delay_end);
         }
@@ -63,14 +66,17 @@ impl Host {
         let has_just_joined = by_view.follow_join(node, now);
         if has_just_joined {
             // The peers may own the slots in which this host has not run an actor, so those slots wait again.
+            let discovered_hosts = &[];
             let is_precaution = false;
-            self.slots.reconsider_unused(&[], is_precaution, now);
+            self.slots.reconsider_unused(discovered_hosts, is_precaution, now);
+
             // This host has served keys alone, which the cluster may have served too.
             if had_offer {
                 self.permit.require_confirmation();
             }
         }
 
+        // An existing offer stays, unless a readiness probe waits for the node to find its cluster.
         let keeps_offer = had_offer && !(by_view.is_detached && is_barred_from_work(node));
         if keeps_offer || by_view.may_offer(node, &self.settings.name, &self.hosts, now) {
             self.offer_if_allowed(NO_LEASE);
@@ -90,7 +96,7 @@ impl Host {
     /// Returns the hosts that are ready to own slots.
     ///
     /// Peers do not take over the slots of this host until they learn that it has withdrawn its offer. Until
-    /// then, the host still includes itself in the result.
+    /// then, the host still includes itself in the result, and schedules the update that removes it.
     fn effective_offers(&mut self, now: Instant) -> Vec<Offer> {
         let mut offers = self.hosts.offers.clone();
         let PlacementSource::View(by_view) = &self.source else { return offers };

@@ -36,8 +36,8 @@ impl Host {
         let PlacementSource::Lease(by_lease) = &mut self.source else { return };
 
         // The lease store lists every host that may own a slot, so there is no unknown host to wait for.
-        let is_settled = true;
-        self.slots.open_ready(is_settled, now);
+        let knows_all_owners = true;
+        self.slots.open_ready(knows_all_owners, now);
 
         if let Some(read) = by_lease.read_if_due(now) {
             Self::spawn_call(read, ctx);
@@ -61,7 +61,7 @@ impl Host {
     /// have expired.
     fn forget_finished_owners(&mut self, now: Instant) {
         let PlacementSource::Lease(by_lease) = &mut self.source else { return };
-        let oldest_leased_version = by_lease.lease.oldest(now);
+        let oldest_leased_version = by_lease.lease.oldest_in_use(now);
 
         let placement = &by_lease.lease.placement;
         for slot in self.slots.unless_settled_mut() {
@@ -104,6 +104,7 @@ impl Host {
         }
     }
 
+    /// Gives up all slots if the lease has just expired.
     fn expire_lease(&mut self, now: Instant, ctx: &mut Context<Self>) {
         let PlacementSource::Lease(by_lease) = &mut self.source else { return };
         let has_just_expired = by_lease.expire(now);
@@ -129,7 +130,13 @@ impl Host {
         }
     }
 
-    /// Writes a new placement to the lease store, if this host has a change to propose.
+    /// Writes a new placement to the lease store, if this host has a change to propose. The first case that applies
+    /// determines the change:
+    ///
+    /// - A leaving host resigns, with or without a successor.
+    /// - A host whose node is barred from work, because it has not found its cluster, withdraws.
+    /// - A host that defers to better replicas resigns, but only if it has a successor.
+    /// - Any other host lists the hosts that have offers, when it is its turn.
     fn propose_placement(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
         let PlacementSource::Lease(by_lease) = &self.source else { return };
         if !by_lease.may_propose() || self.awaits_successor(now) {
@@ -143,7 +150,7 @@ impl Host {
         // A host that resigns must first know which of its successors respond.
         let mut unresponsive = Vec::new();
         if defers_to_peers || self.leaving.is_some() {
-            let Some(hosts) = self.unresponsive_hosts(node, now, ctx) else { return };
+            let Some(hosts) = self.find_unresponsive_hosts(node, now, ctx) else { return };
             unresponsive = hosts;
         }
 
@@ -152,7 +159,7 @@ impl Host {
         let offers = &self.hosts.offers;
         let lease = &mut by_lease.lease;
         let proposal = if let Some(leaving) = &self.leaving {
-            let is_drained = leaving.is_drained(now);
+            let is_drained = leaving.has_stayed_drained(now);
             match lease.resignation(local_host, offers, &unresponsive, is_drained, now) {
                 Some(placement) if lists_any_host(&placement) => Some(placement),
                 // A slow successor is better than none.
@@ -175,8 +182,9 @@ impl Host {
         }
     }
 
-    /// Returns the hosts that should not get this host's slots, or `None` while the hosts are being pinged.
-    fn unresponsive_hosts(
+    /// Returns the hosts that should not get this host's slots. If no recent result exists, pings the hosts and
+    /// returns `None` until the pings have ended.
+    fn find_unresponsive_hosts(
         &mut self,
         node: &Cluster,
         now: Instant,
@@ -184,6 +192,7 @@ impl Host {
     ) -> Option<Vec<HostId>> {
         let PlacementSource::Lease(by_lease) = &mut self.source else { return None };
         let local_host = &self.slots.local_host;
+        // The pings only protect the states that this host is about to hand off.
         if !self.settings.state_types.has_state() || !by_lease.lease.placement.lists(local_host) {
             return Some(Vec::new());
         }
@@ -193,7 +202,8 @@ impl Host {
 
         let offers = by_lease.lease.placement.listed().chain(&self.hosts.offers);
         let other_hosts = offers.map(|offer| offer.host.clone()).filter(|host| host != local_host).collect();
-        // All versions answer a request for no slots, on the thread of their actors.
+        // A release request for no slots serves as the ping. All versions of this library answer it, on the thread
+        // of their actors.
         let ping = Release { from: local_host.clone(), number: 0, slots: Vec::new(), max_bytes: 0 };
         let deadline = self.leaving.as_ref().and_then(Leaving::ping_deadline);
         let pings = by_lease.successors.ask(node, other_hosts, &ping, deadline, now)?;
@@ -215,24 +225,26 @@ impl Host {
         }));
     }
 
+    /// Applies the response to a lease store call: renews or ends the lease, moves the slots, and notifies peers.
     fn finish_call(&mut self, call: FinishedCall, ctx: &mut Context<Self>) {
+        // A renewal must not hide that the previous lease has expired in the meantime.
         let now = clock::now();
         self.expire_lease(now, ctx);
 
         let PlacementSource::Lease(by_lease) = &mut self.source else { return };
         let is_proposal = call.is_proposal;
         let Some(change) = by_lease.finish_call(call, &mut self.reporter.borrow_mut(), now) else { return };
-        let LeaseChange::Renewed { has_host_list_changed, is_newer } = change else {
-            self.lose_lease(now, ctx);
-            return;
+        let (has_host_list_changed, is_newer) = match change {
+            LeaseChange::Renewed { has_host_list_changed, is_newer } => (has_host_list_changed, is_newer),
+            LeaseChange::Lost => return self.lose_lease(now, ctx),
         };
 
         let Lease { version, ref placement, end: lease_end, .. } = by_lease.lease;
         if has_host_list_changed {
             by_lease.is_list_author = is_proposal;
             // The placement names the previous owners, so even a new host need not ask all hosts.
-            let asks_all_hosts = false;
-            self.slots.apply(version, placement, asks_all_hosts, now);
+            let waits_for_all_hosts = false;
+            self.slots.apply(version, placement, waits_for_all_hosts, now);
         } else {
             self.slots.renew(version, placement, now);
         }

@@ -65,6 +65,7 @@ impl Host {
         self.mark_as_reachable(&response.host);
         let received_slots = self.receive_slots(&response.host, releases, &requested_slots, response.variant);
 
+        // No actor may start here for a key whose previous actor is still running.
         for (key, busy_host) in busy_keys {
             let slot = slot_of(&key);
             if received_slots.contains(&slot) {
@@ -73,7 +74,8 @@ impl Host {
         }
     }
 
-    /// Makes the slots wait for a previous owner that has responded, however long its actors take to stop.
+    /// Makes the slots wait for a previous owner that has responded, however long its actors take to stop. The wait
+    /// for a host that was asked only as a precaution would otherwise time out.
     fn mark_as_reachable(&mut self, host: &HostId) {
         for slot in self.slots.iter_mut() {
             for owner in slot.previous_owners.iter_mut().filter(|owner| owner.period.host == *host) {
@@ -101,7 +103,7 @@ impl Host {
         for released in releases {
             let slot = released.slot;
             let generation = released.handoff.generation;
-            let Some(&wait) = requested_slots.get(&slot) else { continue };
+            let Some(&wait_id) = requested_slots.get(&slot) else { continue };
 
             let filter_states = |handoff: &mut HandoffState| {
                 if !keeps_unreadable_states {
@@ -110,14 +112,14 @@ impl Host {
                 }
             };
             let is_applied =
-                self.slots.receive_release(sender, released, wait, filter_states, winner, clock::now());
+                self.slots.receive_release(sender, released, wait_id, filter_states, winner, clock::now());
             if is_applied {
                 self.handoffs.acknowledge(sender, slot, generation);
                 received_slots.insert(slot);
             }
         }
 
-        // Version 0.1.2, whose requests are untyped, does not know the message.
+        // A sender that supports only untyped requests runs version 0.1.2, which does not know `StatesRefused`.
         if refused_states > 0 && variant != ReleaseVariant::Untyped {
             self.send_refused_count(sender, refused_states);
         }
@@ -131,9 +133,9 @@ impl Host {
         }
 
         match self.partitions.winner(&sender.node()) {
-            // A host that is out of touch loses, like one that has paused its slots. It pauses them only when the
-            // contact resumes.
-            Winner::Unpaused if !self.permit.may_begin() => Some(Winner::Sender),
+            // Without a known partition, the host that has paused its slots loses. A host that is out of touch
+            // pauses them only when the contact resumes, but must lose already.
+            Winner::UnpausedHost if !self.permit.may_begin() => Some(Winner::Sender),
             winner => Some(winner),
         }
     }
@@ -177,7 +179,7 @@ impl Handler<HostUpdate> for Host {
         let HostUpdate { from, number: version, unclaimed, acknowledged } = update;
         self.learn_placement_version(version);
         if !self.is_fenced() {
-            self.slots.ask_for(&from, &unclaimed, clock::now());
+            self.slots.wait_for_host(&from, &unclaimed, clock::now());
         }
         self.slots.record_acknowledgements(&from, &acknowledged);
 

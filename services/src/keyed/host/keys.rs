@@ -21,9 +21,17 @@ use crate::placement::offers::Hosting;
 /// A singleton is hosted as the only key of its host.
 const SINGLETON_KEY: &str = "";
 
+/// How far a key's actor has got with its requests.
+#[derive(Clone, Copy)]
+pub(super) enum KeyProgress {
+    /// Requests are still queued or being handled.
+    Busy,
+    /// All handlers have finished. Their responses may still wait for a backup.
+    HandlersFinished,
+}
+
 impl Host {
-    /// Queues a request, or refuses it if its key is full. Returns whether the key's actor has already handled all
-    /// its requests.
+    /// Queues a request, and starts the key's actor if necessary. Refuses the request if its key is full.
     pub(super) fn queue_request(
         &mut self,
         slot: Slot,
@@ -31,7 +39,7 @@ impl Host {
         envelope: Envelope,
         now: Reading,
         ctx: &mut Context<Self>,
-    ) -> bool {
+    ) -> KeyProgress {
         // `get_or_add` needs an `Arc`, whose allocation a known key avoids.
         let entry = match self.keys.get_mut(slot, key) {
             Some(entry) => entry,
@@ -39,24 +47,28 @@ impl Host {
         };
         if !entry.has_capacity() {
             envelope.caller.refuse(Refusal::Busy);
-            return false;
+            return KeyProgress::Busy;
         }
 
         // A running actor usually takes the request from the queue during `push`.
-        let expires = envelope.expires;
+        let begin_by = envelope.begin_by;
         entry.push(envelope, now);
         if entry.queue.is_empty() {
-            return entry.activation.as_ref().is_some_and(|activation| !activation.has_unanswered_requests());
+            return match &entry.activation {
+                Some(activation) if !activation.has_unanswered_requests() => KeyProgress::HandlersFinished,
+                _ => KeyProgress::Busy,
+            };
         }
 
+        // The request stays queued, so a sweep must refuse it if it has not begun in time.
         let has_actor = entry.activation.is_some();
         let key = self.keys.intern(slot, key);
-        let next_sweep = self.keys.schedule_sweep(slot, &key, expires);
+        let next_sweep = self.keys.schedule_sweep(slot, &key, begin_by);
         self.advance_at(next_sweep);
         if !has_actor {
             self.start_if_wanted(slot, &key, ctx);
         }
-        false
+        KeyProgress::Busy
     }
 
     /// Refuses the queued requests that are about to time out, and schedules the next such sweep.
@@ -82,6 +94,7 @@ impl Host {
     pub(super) fn apply_slot_actions(&mut self, ctx: &mut Context<Self>) {
         let mut has_stopped_actors = false;
         for (slot, action) in self.slots.take_actions() {
+            // A singleton gets no requests, so nothing else would add its key.
             if action == SlotAction::Open && self.settings.hosting == Hosting::Singleton {
                 self.keys.get_or_add(slot, &SINGLETON_KEY.into());
             }
@@ -99,8 +112,8 @@ impl Host {
         }
 
         if has_stopped_actors {
-            // By then, the slots can be released without the actors that are still busy. Their new owners are told
-            // to ask again.
+            // After `DRAIN_TIME`, the slots can be released without the actors that are still busy. Their new owners
+            // are then told to ask again.
             ctx.run_later(DRAIN_TIME, |host, _| {
                 host.handoffs.notify_waiting_hosts();
                 host.advance_soon();
@@ -172,7 +185,8 @@ fn resolve_conflict(slot: &mut SlotState, activation: &Activation, sender_wins: 
 
     // An actor that keeps its state is restarted too. The other host may have changed the data that the actor has
     // loaded from storage.
-    let is_replaced = slot.states().contains_key(key);
+    let has_sender_state = slot.states().contains_key(key);
+    let reason = if has_sender_state { StopReason::Replaced } else { StopReason::Moved };
     activation.is_slot_open.store(false);
-    activation.stop(if is_replaced { StopReason::Replaced } else { StopReason::Moved });
+    activation.stop(reason);
 }

@@ -76,12 +76,15 @@ impl Host {
     pub(super) fn abandon_stragglers(&mut self, ended_before: Instant, loss: Loss) {
         let states = self.busy_keys.stragglers.abandon(ended_before);
 
-        // With plain `keep_state`, nothing is lost, because the new owner has every change that was acknowledged.
-        if !self.keeps_state() {
-            self.reporter.borrow_mut().count_lost(loss, states, String::new);
+        let loss = if !self.keeps_state() {
+            loss
         } else if self.settings.has_periodic_backups {
-            self.reporter.borrow_mut().count_lost(Loss::Unsaved, states, String::new);
-        }
+            Loss::Unsaved
+        } else {
+            // With plain `keep_state`, nothing is lost, because the new owner has every change that was acknowledged.
+            return;
+        };
+        self.reporter.borrow_mut().count_lost(loss, states, String::new);
     }
 
     /// Answers a [`Collect`] request for one key. The `receipt` says what the new owner has done with the key's
@@ -101,10 +104,12 @@ impl Host {
         let collected = self.busy_keys.stragglers.collect(&slot_key, receipt, bytes_left, now);
         let SlotKey { slot, key } = slot_key;
         if matches!(collected, Collected::Gone) {
+            // The release of the slot to a host that accepts no busy keys may have waited for this straggler.
             self.handoffs.notify_waiting_hosts();
         } else if receipt == Receipt::Rejected
             && let Some(activation) = self.keys.activation(slot, &key)
         {
+            // The new owner can never store this actor's changes.
             activation.stop(StopReason::Lost);
         }
         collected
@@ -158,9 +163,10 @@ impl Host {
         // A straggler has certainly stopped if it was left behind in this placement version or an earlier one.
         let passed_version = match &mut self.source {
             PlacementSource::View(_) if peer_of(node, host).is_some() => return,
+            // The node is gone, and so are all its stragglers.
             PlacementSource::View(_) => u64::MAX,
             PlacementSource::Lease(_) if self.busy_keys.awaited.is_responding(host, now) => return,
-            PlacementSource::Lease(by_lease) => by_lease.lease.oldest(now),
+            PlacementSource::Lease(by_lease) => by_lease.lease.oldest_in_use(now),
         };
 
         for slot_key in self.busy_keys.awaited.stopped_on(host, passed_version) {
@@ -202,6 +208,7 @@ impl Host {
         let slot = slot_key.slot;
         let is_responsible = self.slots.phase(slot) == Phase::Open || self.slots.has_custody(slot);
         if !is_responsible {
+            // Without a receipt, the straggler keeps the change.
             return;
         }
 

@@ -75,25 +75,21 @@ impl Host {
             return;
         }
 
-        let has_timed_out = leaving.is_over(now);
+        let has_timed_out = leaving.has_timed_out(now);
         let successor_deadline = leaving.successor_deadline(&self.last_host);
         let next_deadline = leaving.next_deadline(&self.last_host, now);
 
+        // With fenced placement, actors normally stop when the lease store no longer lists this host. They must not
+        // wait for that if the host stays listed on purpose, or if the write takes too long.
         let must_suspend = self.is_fenced() && (self.awaits_successor(now) || leaving.must_suspend(now));
         if must_suspend {
             self.suspend_actors();
         }
 
         if has_timed_out {
-            self.keys.abandon_states(Loss::SlowActor, &mut self.reporter.borrow_mut());
-            self.abandon_handed_states(now);
-            self.abandon_unique_states(Loss::NoSuccessor);
+            self.abandon_all_states(now);
         } else if successor_deadline <= now && !self.has_successor() {
-            self.abandon_handed_states(now);
-            // Actors that are still stopping may need the store for their last responses.
-            if self.keys.shared.running_actors.load() == 0 {
-                self.abandon_unique_states(Loss::NoSuccessor);
-            }
+            self.abandon_saved_states(now);
         }
         self.evacuate_store(now, ctx);
 
@@ -154,7 +150,23 @@ impl Host {
         self.leaving.as_ref().is_some_and(|leaving| leaving.is_suspended)
     }
 
-    /// Drops the saved states that wait for a successor to fetch them.
+    /// Drops all states that are not handed off yet, including those of the actors that are still running.
+    fn abandon_all_states(&mut self, now: Instant) {
+        self.keys.abandon_states(Loss::SlowActor, &mut self.reporter.borrow_mut());
+        self.abandon_handed_states(now);
+        self.abandon_unique_states(Loss::NoSuccessor);
+    }
+
+    /// Drops the saved states because no successor has appeared. The running actors still get time to stop.
+    fn abandon_saved_states(&mut self, now: Instant) {
+        self.abandon_handed_states(now);
+        // Actors that are still stopping may need the store for their last responses.
+        if self.keys.shared.running_actors.load() == 0 {
+            self.abandon_unique_states(Loss::NoSuccessor);
+        }
+    }
+
+    /// Drops the states of `hand_over` that wait for a successor to fetch them.
     fn abandon_handed_states(&mut self, now: Instant) {
         for slot in self.slots.iter_mut() {
             slot.drop_states(Loss::NoSuccessor);
@@ -162,7 +174,7 @@ impl Host {
         self.abandon_stragglers(now, Loss::NoSuccessor);
     }
 
-    /// Drops the kept states that no other node has.
+    /// Drops the states of `keep_state` that no other node has.
     pub(super) fn abandon_unique_states(&self, loss: Loss) {
         let Some(shared_store) = self.shared_store() else { return };
         let states = shared_store.lock().discard_unique();
@@ -189,6 +201,7 @@ impl Host {
     }
 
     /// Returns whether the host may go: it has handed off everything, and has lingered for a short time since then.
+    /// Starts that time when nothing is left, and schedules a check for its end.
     fn check_handoff_complete(&mut self, is_member: bool, now: Instant) -> bool {
         let is_drained = self.is_drained(now);
         let Some(leaving) = &mut self.leaving else { return false };
@@ -219,8 +232,8 @@ impl Host {
             && !self.is_store_needed(now)
     }
 
-    /// Returns whether the cluster still depends on this node's store. The slots' owners retire its copies as soon
-    /// as they have other backups.
+    /// Returns whether the cluster still depends on this node's store of kept states. The slots' owners make the
+    /// store drop its copies as soon as they have other backups.
     fn is_store_needed(&self, now: Instant) -> bool {
         let Some(backups) = &self.backups else { return false };
         let Some(leaving) = &self.leaving else { return false };
@@ -233,7 +246,7 @@ impl Host {
             return false;
         }
 
-        // A host without a store retires no copies, but must fetch its slots.
+        // An owner without a store never makes this store drop a copy. Its slot is needed until it has fetched it.
         let is_slot_needed = |slot| {
             if self.has_owner_without_store(slot) {
                 self.slots.has_custody(slot)

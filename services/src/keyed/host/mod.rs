@@ -210,7 +210,7 @@ impl Host {
         Ok((ctx, host))
     }
 
-    /// Adds the host to the registry, and installs its message handlers.
+    /// Adds the host to the registry, and installs its message handlers. Returns the guards of both.
     fn register(
         inner: &Arc<Inner>,
         settings: &HostSettings,
@@ -297,7 +297,7 @@ impl Host {
 /// The host's main loop.
 impl Host {
     /// Performs all pending work: updates the placement, hands off slots, starts and stops actors, and
-    /// enforces timeouts.
+    /// enforces timeouts. Each group of steps acts on the results of the groups before it.
     fn advance(&mut self, ctx: &mut Context<Self>) {
         let Some(node) = self.inner.node.upgrade() else { return ctx.stop() };
         if !node.is_running() || self.permit.presence.is_revoked() {
@@ -307,21 +307,27 @@ impl Host {
 
         let now = clock::now();
         self.anticipate_leave(&node, now);
+
+        // Decide which slots this host owns.
         let is_member = self.update_membership(&node, now, ctx);
         if is_member {
             self.update_standing();
             self.sample_states(&node, now, ctx);
             let needs_successor = self.leaving.is_some() && !self.has_successor();
             self.last_host.follow(&node, &self.inner, &self.hosts, needs_successor, now);
+
+            // Only the call for this host's placement mode has an effect.
             self.update_best_effort_placement(&node, now);
             self.update_fenced_placement(&node, now, ctx);
         }
 
+        // Apply those decisions to the local states and actors.
         self.recover_slots(&node, now, ctx);
         self.apply_slot_actions(ctx);
         self.maintain_backups(now, ctx);
         self.discard_orphans(now);
 
+        // Send the resulting handoff messages to other hosts.
         self.collect_late_states(&node, now, ctx);
         self.ask_previous_owners(&node, now, ctx);
         self.handoffs.send_updates(&node, &self.slots, self.placement_version(), now);
@@ -340,7 +346,8 @@ impl Host {
         matches!(self.source, PlacementSource::Lease(_))
     }
 
-    /// Tells the watchdog that the host is running, unless a thread of its actors is blocked.
+    /// Tells the watchdog that the host is running, unless a thread of its actors is blocked. If the watchdog has
+    /// acted on such a block, requires the peers to confirm this host's slots.
     fn send_heartbeat(&self) {
         if !self.settings.runner.check_threads() {
             return;
@@ -389,6 +396,7 @@ impl Host {
 
     /// Drops the states of `hand_over` that no new owner has fetched in time, or whose keys have become idle.
     fn expire_handed_states(&mut self, now: Instant) {
+        // The deadlines of a leave decide when its states are dropped.
         let has_leave_deadline = self.leaving.as_ref().is_some_and(Leaving::has_deadline);
         if has_leave_deadline || self.is_suspended() || !self.slots.may_expire(now) {
             return;

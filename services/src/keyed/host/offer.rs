@@ -32,6 +32,7 @@ impl Host {
             return false;
         }
 
+        // A host that may be unable to read the states makes no offer while a peer can serve the keys.
         let has_other_offers = !self.hosts.offers.is_empty();
         if self.may_be_unable_to_read_states() && !self.has_offer() && has_other_offers {
             return true;
@@ -39,7 +40,7 @@ impl Host {
 
         match self.standing {
             Standing::Eligible | Standing::Best => false,
-            // Moving slots between equals would gain nothing.
+            // Moving slots between equals would gain nothing, so an existing offer stays, and no new one is made.
             Standing::Tied => !self.has_offer(),
             Standing::Outranked => true,
         }
@@ -98,6 +99,7 @@ impl Host {
         !self.permit.presence.is_offer_withdrawn()
     }
 
+    /// Publishes the offer unless it exists, and reloads the list of hosts so that it includes the offer.
     fn publish_offer(&mut self, lease: Duration) {
         let mut entries_guard = self.permit.presence.entries();
         let Some(entries) = entries_guard.as_mut() else { return };
@@ -120,6 +122,7 @@ impl Host {
         self.reload_hosts();
     }
 
+    /// Withdraws the offer if it exists, and then reloads the list of hosts.
     pub(super) fn withdraw_offer(&mut self) {
         let mut entries_guard = self.permit.presence.entries();
         let Some(entries) = entries_guard.as_mut() else { return };

@@ -44,6 +44,7 @@ struct Requester {
 }
 
 impl Host {
+    /// Releases those of the requested slots that are ready. If any remain, the sender is notified later.
     fn release(&mut self, request: Release, requester: Requester, ctx: &mut Context<Self>) -> Releases {
         let Release { from, number: version, mut slots, max_bytes } = request;
         let now = clock::now();
@@ -54,6 +55,7 @@ impl Host {
         if let PlacementSource::View(by_view) = &mut self.source {
             by_view.withdrawal_known_at = None;
         }
+        // Only a slot that this host has given up can be released, so the placement is updated first.
         self.advance(ctx);
 
         if !self.may_release_slots(version, now) {
@@ -82,7 +84,9 @@ impl Host {
         self.held_states() == 0 || self.leaving.as_ref().is_none_or(|leaving| leaving.may_send_states(now))
     }
 
-    /// Prepares slots for their release to `new_owner`, and returns those that are ready.
+    /// Prepares slots for their release to `new_owner`, and returns those that are ready. If the new owner accepts
+    /// busy keys, a slot stops waiting for its slow actors. If the new owner has no store, the slot's kept states are
+    /// moved into the handoff.
     fn prepare_slots(
         &mut self,
         mut slots: Vec<Slot>,
@@ -95,7 +99,9 @@ impl Host {
         let accepts_busy_keys =
             requester.waits_for_busy_keys && !needs_export && self.settings.hosting != Hosting::Singleton;
         // After a partition without fencing, the new owner needs all states of a slot to resolve the conflicts.
-        let may_conflict = !self.is_fenced() && self.partitions.winner(&new_owner.node()) != Winner::Unpaused;
+        // `UnpausedHost` is the result if this host knows of no partition.
+        let may_conflict =
+            !self.is_fenced() && self.partitions.winner(&new_owner.node()) != Winner::UnpausedHost;
         let is_planned_move = self.permit.may_begin() && !may_conflict;
 
         slots.retain(|&slot| {

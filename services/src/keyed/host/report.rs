@@ -43,6 +43,8 @@ impl Host {
         let is_standing_by = self.is_standing_by();
         let is_ready = (is_standing_by || self.has_its_slots()) && !self.may_be_unable_to_read_states();
         let cannot_read_states = self.backups.as_ref().is_some_and(|backups| backups.sampling.has_failed());
+
+        // The census counts the states in the store of `keep_state`.
         let census = self.shared_store().map(|shared_store| shared_store.lock().census()).unwrap_or_default();
         let maybe_lost_slots =
             self.shared_store().map_or(0, |shared_store| shared_store.lock().maybe_lost_slots(clock::now()));
@@ -57,6 +59,7 @@ impl Host {
         reporter.stats = KeyedStats {
             open_slots: self.slots.count(Phase::Open),
             waiting_slots: self.slots.count(Phase::Waiting),
+            // A key can have both an actor and a kept state, so a sum would count it twice.
             keys: self.keys.len().max(census.owned),
             requests: self.keys.load.requests.load(),
             states: held_states + census.alone,
@@ -107,7 +110,8 @@ impl Host {
     }
 
     /// Logs and counts the hosts whose nodes have died or restarted since the `previous` list of hosts. Without
-    /// backups, such a host has lost its actor states, but cannot report that loss itself.
+    /// backups, such a host has lost its actor states, but cannot report that loss itself. Also records each of them
+    /// as a sign of a possible partition.
     pub(super) fn report_lost_hosts(&mut self, previous: &Hosts) {
         if !self.settings.state_types.has_state() {
             return;

@@ -3,7 +3,11 @@
 //! A queued request is answered in one of three ways. If the actor has a result immediately, the response carries
 //! it. Otherwise the host *holds* the response until the result exists. If too many responses are held, the host
 //! responds without a result, and sends the result later in an [`Answer`].
+//!
+//! Each key belongs to a *slot* (a shard of keys), which one host owns. The host's *permit* says whether it may run
+//! actors now. That depends on a lease in fenced placement, and on contact with peers in best-effort placement.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
@@ -12,6 +16,7 @@ use actix_memberlist::{Cluster, JoinState, NodeId, PeerMessage, Request, Stopped
 use ecow::EcoString;
 use tracing::Span;
 
+use super::keys::KeyProgress;
 use super::{Host, PlacementSource};
 use crate::keyed::activation::runner::Runner;
 use crate::keyed::clock::{self, Reading};
@@ -30,7 +35,8 @@ use crate::registry::inner::Inner;
 /// The value is half of a message handler's limit on requests in flight.
 const MAX_HELD: usize = 32;
 
-/// Replaces `MAX_HELD` for a request that waits only for its backup, which takes one round trip.
+/// Replaces `MAX_HELD` for a request whose handler has finished. Its response waits only for the backup of the
+/// actor's state, which takes one round trip.
 const MAX_HELD_FOR_BACKUP: usize = 60;
 
 /// The timeout that applies to a request that arrives without a deadline.
@@ -116,23 +122,44 @@ impl Host {
             return Admission::Done(Outcome::Refused(Refusal::Undecodable));
         };
 
-        // The actor puts the outcome into the outlet, possibly before `queue_request` returns.
         let is_nested = request.is_nested();
         let Incoming { from, deadline, key, ticket, body, span, .. } = request;
+
+        // The outlet is the channel that receives the request's outcome.
         let outlet = self.keys.spare_outlet.take().unwrap_or_else(|| Outlet::new(&self.keys.load));
         let caller = Caller::new(key.len() + body.len(), outlet.clone());
-        let time_left = deadline.saturating_duration_since(now.monotonic);
-        let expires = deadline - margin(time_left);
-        let envelope = Envelope { handler, body, expires, deadline, is_nested, caller, span };
-        let is_handled = self.queue_request(slot, &key, envelope, now, ctx);
 
+        // A request that is still queued just before its deadline is refused, so that its caller does not time out.
+        let time_left = deadline.saturating_duration_since(now.monotonic);
+        let begin_by = deadline - margin(time_left);
+        let envelope = Envelope { handler, body, begin_by, deadline, is_nested, caller, span };
+        let progress = self.queue_request(slot, &key, envelope, now, ctx);
+
+        // An actor on this thread may already have answered. The next request can then reuse the outlet.
         if let Some(outcome) = outlet.take() {
             self.keys.spare_outlet = Some(outlet);
             return Admission::Done(outcome);
         }
 
+        let max_held = match progress {
+            KeyProgress::HandlersFinished => MAX_HELD_FOR_BACKUP,
+            KeyProgress::Busy => MAX_HELD,
+        };
+        self.hold_or_defer(outlet, max_held, from, ticket, deadline)
+    }
+
+    /// Holds the response to a request whose outcome is not known yet. If `max_held` responses are already held,
+    /// arranges for a separate [`Answer`] to `caller` instead.
+    #[inline]
+    fn hold_or_defer(
+        &self,
+        outlet: Arc<Outlet>,
+        max_held: usize,
+        caller: NodeId,
+        ticket: u64,
+        deadline: Instant,
+    ) -> Admission {
         let load = self.keys.load.clone();
-        let max_held = if is_handled { MAX_HELD_FOR_BACKUP } else { MAX_HELD };
         if load.held.load() < max_held {
             return match self.settings.runner {
                 Runner::Local(_) => Admission::Held(outlet, load),
@@ -141,7 +168,8 @@ impl Host {
         }
 
         let node = self.inner.node.clone();
-        outlet.connect(move |outcome| send_answer(&node, load, &from, Answer { ticket, outcome }, deadline));
+        outlet
+            .connect(move |outcome| send_answer(&node, load, &caller, Answer { ticket, outcome }, deadline));
         Admission::Deferred
     }
 
@@ -153,36 +181,13 @@ impl Host {
     }
 
     /// Checks that this host can queue a request.
+    ///
+    /// The caller acts on the first refusal. A redirect therefore comes before the refusals that make the caller
+    /// retry here. The capacity comes last, so that only requests that this host would serve count as overload.
     fn admit(&self, slot: Slot, request: &Incoming, now: Reading) -> Result<(), Refusal> {
-        if self.permit.presence.is_revoked() {
-            return Err(Refusal::Elsewhere(None));
-        }
-        if let PlacementSource::Lease(by_lease) = &self.source
-            && !self.permit.may_run(now.lease)
-        {
-            return Err(Refusal::NoLease(by_lease.problem.clone()));
-        }
-
-        // A key's previous actor may still be running on another host, although this host has the slot.
-        let busy_host = self.busy_keys.host_of(slot, &request.key, &self.slots.local_host);
-        let is_slot_elsewhere = self.slots.phase(slot) == Phase::Elsewhere;
-        if (busy_host.is_some() || is_slot_elsewhere) && !self.moving_actor_accepts(slot, request, now) {
-            let next_host = if is_slot_elsewhere { self.slots.owner(slot) } else { busy_host };
-            return Err(Refusal::Elsewhere(next_host.cloned()));
-        }
-
-        if !self.permit.may_begin_request(now.lease) {
-            return Err(Refusal::OutOfTouch);
-        }
-        let is_closed = self.is_suspended() || (!self.slots.is_used(slot) && self.may_miss_hosts());
-        if is_closed && !self.moving_actor_accepts(slot, request, now) {
-            return Err(Refusal::Moving);
-        }
-        if let Some(backups) = &self.backups
-            && (backups.replication.is_stalled() || self.may_have_outdated_states(&request.from))
-        {
-            return Err(Refusal::OutOfTouch);
-        }
+        self.check_in_service(now)?;
+        self.check_key_is_here(slot, request, now)?;
+        self.check_may_serve_now(slot, request, now)?;
 
         if !self.keys.load.has_capacity(&request.from, request.body.len()) {
             self.keys.load.refused.fetch_add(1);
@@ -191,7 +196,65 @@ impl Host {
         Ok(())
     }
 
-    /// Returns whether the key's actor is moving, but still begins this request.
+    /// Fails if this host has been taken out of service, or has no lease. It then owns no slots.
+    #[inline]
+    fn check_in_service(&self, now: Reading) -> Result<(), Refusal> {
+        if self.permit.presence.is_revoked() {
+            return Err(Refusal::Elsewhere(None));
+        }
+        if let PlacementSource::Lease(by_lease) = &self.source
+            && !self.permit.may_run(now.lease)
+        {
+            return Err(Refusal::NoLease(by_lease.problem.clone()));
+        }
+        Ok(())
+    }
+
+    /// Fails with a redirect if the slot has another owner, or if the key's previous actor is still running.
+    #[inline]
+    fn check_key_is_here(&self, slot: Slot, request: &Incoming, now: Reading) -> Result<(), Refusal> {
+        let previous_actor_host = self.busy_keys.host_of(slot, &request.key, &self.slots.local_host);
+        let is_slot_elsewhere = self.slots.phase(slot) == Phase::Elsewhere;
+        let is_key_elsewhere = previous_actor_host.is_some() || is_slot_elsewhere;
+
+        if is_key_elsewhere && !self.moving_actor_accepts(slot, request, now) {
+            let next_host = if is_slot_elsewhere { self.slots.owner(slot) } else { previous_actor_host };
+            return Err(Refusal::Elsewhere(next_host.cloned()));
+        }
+        Ok(())
+    }
+
+    /// Fails while this host cannot safely serve one of its own keys. The caller retries after these refusals.
+    #[inline]
+    fn check_may_serve_now(&self, slot: Slot, request: &Incoming, now: Reading) -> Result<(), Refusal> {
+        if !self.permit.may_begin_request(now.lease) {
+            return Err(Refusal::OutOfTouch);
+        }
+        if self.must_not_start_actors_in(slot) && !self.moving_actor_accepts(slot, request, now) {
+            return Err(Refusal::Moving);
+        }
+
+        // With `keep_state`, a response needs the key's latest state, and a peer that confirms the backup.
+        if let Some(backups) = &self.backups
+            && (backups.replication.is_stalled() || self.may_have_outdated_states(&request.from))
+        {
+            return Err(Refusal::OutOfTouch);
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn must_not_start_actors_in(&self, slot: Slot) -> bool {
+        // A suspended host is leaving. It has stopped its actors, and keeps its slots only to hand them off.
+        if self.is_suspended() {
+            return true;
+        }
+        // As long as no actor has run in the slot, the slot can still wait for the states of an unknown host.
+        !self.slots.is_used(slot) && self.may_miss_hosts()
+    }
+
+    /// Returns whether the key's actor is stopping because of a move, but still begins this request. A request in
+    /// progress may be waiting for it.
     fn moving_actor_accepts(&self, slot: Slot, request: &Incoming, now: Reading) -> bool {
         let Some(activation) = self.keys.activation(slot, &request.key) else { return false };
         request.kind != DeleteState::KIND
@@ -209,14 +272,21 @@ impl Host {
 
         // Nodes that join together may mark their registries complete by syncing with each other, before they
         // have the entries of the cluster.
-        by_view.is_new(clock::now()) && self.inner.read().registry.may_lack_entries()
+        let has_joined_recently = by_view.is_new(clock::now());
+        has_joined_recently && self.inner.read().registry.may_lack_entries()
     }
 
-    /// Returns whether the node has joined its peers since the host last updated its placement.
+    /// Returns whether the node has joined its peers since the host last updated the flags in `by_view`.
     fn has_just_joined(&self, by_view: &ByView) -> bool {
+        // A closure, so that an established host does not read the join state for each request.
         let join_state = || self.inner.node.upgrade().map(|node| node.join_state());
-        let has_become_ready = by_view.is_detached && join_state().is_some_and(|state| state.is_ready());
-        has_become_ready || (by_view.is_presumed_alone && join_state() == Some(JoinState::Joined))
+
+        // The node was still looking for its cluster, and has finished.
+        if by_view.is_detached && join_state().is_some_and(|state| state.is_ready()) {
+            return true;
+        }
+        // The node had become ready without any peer, and has now met one.
+        by_view.is_presumed_alone && join_state() == Some(JoinState::Joined)
     }
 
     /// Returns whether the other side of a partition may have newer states than those that `caller` would see here.

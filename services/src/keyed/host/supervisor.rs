@@ -163,15 +163,11 @@ async fn supervise(first_host: (Context<Host>, Host), setup: &HostSetup) {
     loop {
         let started_at = now();
         let cause = match next_host {
-            Ok((ctx, host)) => {
-                let presence = host.permit.presence.clone();
-                let mut host = GuardedActor::new(ctx, host);
-                match poll_fn(|cx| host.poll(cx)).await {
-                    Err(panic) => panic,
-                    Ok(()) if presence.has_hung() => "its thread was blocked".into(),
-                    Ok(()) => return,
-                }
-            }
+            Ok((ctx, host)) => match run_host(ctx, host).await {
+                Ok(()) => return,
+                Err(cause) => cause,
+            },
+            // The node has stopped.
             Err(ServicesError::Stopped(_)) => return,
             Err(error) => error.to_string(),
         };
@@ -191,6 +187,15 @@ async fn supervise(first_host: (Context<Host>, Host), setup: &HostSetup) {
         setup.reporter.borrow_mut().stats.restarts += 1;
         next_host = setup.settings.check(&setup.inner).and_then(|()| Host::new(setup));
     }
+}
+
+/// Runs one host until it ends. If it has panicked or hung, returns the cause.
+async fn run_host(ctx: Context<Host>, host: Host) -> Result<(), String> {
+    let presence = host.permit.presence.clone();
+    let mut host = GuardedActor::new(ctx, host);
+    poll_fn(|cx| host.poll(cx)).await?;
+
+    if presence.has_hung() { Err("its thread was blocked".into()) } else { Ok(()) }
 }
 
 fn log_failure(setup: &HostSetup, cause: &str, delay: Duration) {

@@ -3,7 +3,8 @@
 //!
 //! A slot is a shard of keys, and a store holds a node's copies of the states of `keep_state`. To *recover* a slot,
 //! its new owner sends *claims* to the other stores, and merges their copies. A host has *custody* of a slot while
-//! it is responsible for the states in the slot's handoff.
+//! it is responsible for the states in the slot's handoff. To *export* a slot is to move its recovered states from the
+//! store into that handoff, for a new owner without a store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -54,7 +55,7 @@ impl Host {
             .retain(|slot| self.slots.phase(*slot) == Phase::Elsewhere && self.slots.has_custody(*slot));
         slots.extend(&takeovers.exports);
 
-        // No slot is taken over while it could not get the backup that it needs.
+        // No slot is recovered while it could not get the backup that it needs.
         if !replication.can_back_up() {
             slots.clear();
         }
@@ -120,6 +121,7 @@ impl Host {
     /// Moves the states of a slot from the store into the handoff, for a new owner without a store. Returns
     /// `false` if the slot cannot be released yet, because its states must be recovered first.
     pub(super) fn export_states(&mut self, slot: Slot) -> bool {
+        // Without a store or without custody, there is nothing to export.
         let Some(backups) = &mut self.backups else { return true };
         if !self.slots.has_custody(slot) {
             return true;
@@ -132,6 +134,7 @@ impl Host {
                 self.slots.state_mut(slot).keep_state(key, state);
             }
         } else {
+            // `recover_slots` recovers the slot, and then notifies the new owner.
             backups.takeovers.exports.insert(slot);
         }
         drop(store);

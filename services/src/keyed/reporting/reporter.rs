@@ -104,6 +104,7 @@ impl Reporter {
         let count = states as u64;
         self.stats.dropped_states += count;
 
+        // If the host has hung, the watchdog has already added its states to the metric.
         let counted_by_watchdog = self.written_off.load(Relaxed).min(count);
         self.written_off.fetch_sub(counted_by_watchdog, Relaxed);
         *self.metrics().lost_states.entry(loss.label()).or_default() += count - counted_by_watchdog;
@@ -119,6 +120,7 @@ impl Reporter {
     /// the host's actor states as lost, because the hung host cannot do so itself. It returns the number of
     /// lost states.
     pub(crate) fn write_off_callback(&self) -> impl Fn() -> u64 + Send + use<> {
+        // Each new host gets a callback, and what was written off for its predecessor no longer applies.
         self.written_off.store(0, Relaxed);
 
         let published = self.published.clone();

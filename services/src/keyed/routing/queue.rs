@@ -42,7 +42,7 @@ pub(crate) struct Load {
     pub(crate) held: AtomicCell<usize>,
     /// The number of requests that have exceeded their deadline since the host last published its statistics.
     pub(crate) overdue: AtomicCell<u64>,
-    /// The number of requests that were refused as busy since then.
+    /// The number of requests that were refused as busy since the host last published its statistics.
     pub(crate) refused: AtomicCell<u64>,
     pub(crate) unsent: UnsentAnswers,
 }
@@ -61,8 +61,10 @@ pub(crate) struct Envelope {
     /// The index of the handler for the message type, or [`DELETION`](Self::DELETION).
     pub(crate) handler: usize,
     pub(crate) body: Payload,
-    /// The time after which the request is rejected instead of being passed to the actor.
-    pub(crate) expires: Instant,
+    /// The time at which the request expires in the queue: it is then rejected instead of being passed to the actor.
+    /// This is usually one [`margin`] before the `deadline`.
+    pub(crate) begin_by: Instant,
+    /// The time at which the caller times out.
     pub(crate) deadline: Instant,
     /// Whether a keyed actor has sent the request.
     pub(crate) is_nested: bool,
@@ -141,10 +143,10 @@ impl Queue {
     /// Rejects the queued requests that have expired. Returns the time at which the next remaining request
     /// expires.
     pub(crate) fn refuse_expired(&self, now: Instant, refusal: &Refusal) -> Option<Instant> {
-        for envelope in self.take_if(|envelope| envelope.expires <= now) {
+        for envelope in self.take_if(|envelope| envelope.begin_by <= now) {
             envelope.caller.refuse(refusal.clone());
         }
-        lock(&self.envelopes).iter().map(|envelope| envelope.expires).min()
+        lock(&self.envelopes).iter().map(|envelope| envelope.begin_by).min()
     }
 
     pub(crate) fn take_if(&self, is_taken: impl Fn(&Envelope) -> bool) -> VecDeque<Envelope> {
@@ -245,6 +247,7 @@ impl Caller {
     /// Gives up on a request whose caller has timed out. This frees the host capacity that the request was
     /// using, and counts the request as overdue.
     pub(crate) fn abandon(self) {
+        // `Drop` frees the capacity.
         self.outlet.load.overdue.fetch_add(1);
     }
 
@@ -265,6 +268,7 @@ impl Drop for Caller {
             let outcome = if self.has_begun {
                 Outcome::Interrupted
             } else {
+                // The caller retries after this refusal.
                 Outcome::Refused(Refusal::Elsewhere(None))
             };
             self.outlet.send(outcome);

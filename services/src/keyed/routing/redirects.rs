@@ -117,9 +117,14 @@ impl Route {
         request: &mut Deliver<M>,
     ) -> Result<Payload, KeyedError> {
         let deadline = began + within;
+        // Retries end early, so that the caller gets the reason for the last refusal instead of a timeout.
         let retry_deadline = || deadline - margin(within);
+
+        // The target of the next attempt, if the last attempt was redirected.
         let mut redirect = None;
+        // The node that the last request was sent to, which errors and logs name.
         let mut last_host = None;
+        // Since when all attempts have failed for lack of a handler.
         let mut no_handler_since = None;
 
         loop {
@@ -135,6 +140,7 @@ impl Route {
                 Err(failure) => failure,
             };
 
+            // Only the failures that a retry after a backoff may fix get past this `match`.
             let reason = match failure {
                 Failure::Permanent(KeyedError::Never(reason)) => {
                     return Err(self.give_up(M::KIND, last_host, reason));
@@ -228,6 +234,7 @@ impl Route {
         }
 
         let ticket = self.answers.ticket();
+        // Each attempt has a new ticket for a separate answer, but keeps the flag in the ticket's top bit.
         request.ticket = ticket.number | (request.ticket & IS_NESTED);
         let outcome = ask_until(peer, request, deadline).await?.outcome;
         let outcome = match outcome {

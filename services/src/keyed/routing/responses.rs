@@ -84,6 +84,7 @@ pub(crate) fn send_answer(
         Err(error) => {
             report_lost_response(&peer, &error.to_string());
 
+            // The result cannot be sent, for example because it is too large. The caller gets the error instead.
             let failure = Answer { ticket: answer.ticket, outcome: Outcome::Unsendable(error.to_string()) };
             if let Err(SendError::Full) = peer.send(&failure) {
                 send_later(&node, load, peer, failure, deadline);

@@ -108,6 +108,7 @@ impl Store {
 
         let key = key.clone();
         if entry.has_actor() {
+            // The state stops counting now, and is removed when its actor has stopped.
             let entry = Entry { activity: Activity::Evicted, ..entry.clone() };
             self.edit(slot, |copy| copy.set(&key, Some(entry)));
         } else {
@@ -120,6 +121,7 @@ impl Store {
         self.entry(slot, key).filter(|entry| entry.is_untouched()).map(Entry::to_state)
     }
 
+    /// Removes the state of `key` and counts an eviction, unless the state has changed.
     pub(crate) fn remove_untouched(&mut self, slot: Slot, key: &Arc<str>) {
         if self.has_changed(slot, key) {
             return;

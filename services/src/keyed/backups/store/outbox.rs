@@ -90,7 +90,7 @@ impl Store {
 
     /// Continues without a backup. Responses wait for a new backup, unless `may_serve_without_backup`.
     pub(crate) fn drop_backup(&mut self, slot: Slot, may_serve_without_backup: bool) {
-        // A mutable access would make the host review all slots again on its next tick.
+        // If nothing changes, return before the mutable access, which would make the host review all slots again.
         match self.stored(slot).protection() {
             Some(Protection::Alone) if may_serve_without_backup => return,
             Some(Protection::Wanted) if !may_serve_without_backup => return,
@@ -194,6 +194,7 @@ impl Store {
         let StoredSlot { copy, ownership: Some(ownership), .. } = self.stored_mut(update.slot) else {
             return;
         };
+        // Ignore the verdict if the ownership that has sent the update has ended.
         if ownership.is_deposed || update.version.epoch != copy.history.last().epoch {
             return;
         }
@@ -227,6 +228,7 @@ impl Store {
     pub(super) fn acknowledge(&mut self, slot: Slot, sequence: u64) {
         let stored = &mut self.slots[usize::from(slot)];
         let Some(ownership) = &mut stored.ownership else { return };
+        // The value only grows, and `None` is lower than any sequence number.
         ownership.acknowledged = ownership.acknowledged.max(Some(sequence));
 
         let safe_version = Version { epoch: stored.copy.history.last().epoch, sequence };

@@ -93,7 +93,8 @@ impl Store {
         history.last().epoch >= stored.promised && history.covers(&stored.confirmed())
     }
 
-    /// Drops the local copy, because a copy with `history` is on two stores.
+    /// Drops the local copy, because a copy with `history` is on two stores. Ends this node's ownership of the slot,
+    /// and releases the held responses whose changes that history includes.
     fn drop_copy_for(&mut self, slot: Slot, history: &History) {
         self.promise(slot, history.last().epoch);
         self.depose(slot);
@@ -134,7 +135,7 @@ impl Store {
                 break;
             }
 
-            let report = self.report(&claim);
+            let report = self.apply_claim(&claim);
             bytes += REPORT_BYTES;
             let mut packed = None;
             if claim.wants_states {
@@ -148,7 +149,7 @@ impl Store {
     }
 
     /// Applies a claim, and describes the slot.
-    pub(in crate::keyed::backups) fn report(&mut self, claim: &SlotClaim) -> Report {
+    pub(in crate::keyed::backups) fn apply_claim(&mut self, claim: &SlotClaim) -> Report {
         self.promise(claim.slot, claim.epoch);
         let report = self.describe(claim.slot);
         if !report.is_outdated_by(&claim.lost) {
@@ -158,7 +159,8 @@ impl Store {
         // A newer copy has been lost, and this outdated copy must not take its place.
         self.stored_mut(claim.slot).held.clear();
         self.drop_copy_for(claim.slot, &claim.lost);
-        self.report(claim)
+        // The store now has no copy, so this call returns the new report immediately.
+        self.apply_claim(claim)
     }
 
     pub(in crate::keyed::backups) fn promised(&self, slot: Slot) -> Epoch {

@@ -148,6 +148,7 @@ impl Store {
     ) -> Result<(), Rejection> {
         let stored = self.stored(slot);
         let old = stored.copy.entries().get(key);
+        // A recovery may have replaced the state, which then has no actor. This actor is outdated in that case.
         let may_write = match (old, change) {
             (Some(old), _) => old.has_actor(),
             (None, Change::Ran(_)) => self.reserved.contains(key),
@@ -245,12 +246,14 @@ impl Store {
 
         let StoredSlot { copy, ownership: Some(ownership), .. } = self.stored_mut(slot) else { return };
         match &mut ownership.protection {
+            // There is no backup to wait for.
             Protection::Alone | Protection::Exported => {
                 ownership.acknowledged = Some(version.sequence);
                 return;
             }
             Protection::Backup { unsent, .. } => {
                 if unsent.len() > copy.entries().len() + MAX_EXCESS_UNSENT {
+                    // The next backup gets the whole slot.
                     ownership.protection = Protection::Wanted;
                 } else if unsent.last() != Some(key) {
                     unsent.push(key.clone());
@@ -271,7 +274,7 @@ impl Store {
         }
     }
 
-    /// Saves a state that comes from another host. The state keeps the versions of the `old` entry, if there is one.
+    /// Saves a state that comes from another host. If an `old` entry is given, the state keeps its versions.
     fn put(&mut self, slot: Slot, key: &Arc<str>, state: HandedState, old: Option<&Entry>, now: Instant) {
         let HandedState { kind, bytes, description, last_request } = state;
         let format = self.intern(Arc::new(Format { kind, description }));
@@ -311,6 +314,7 @@ impl Store {
         let new_bytes = state.as_ref().map(|state| &*state.bytes);
         let is_replaced = old.is_some_and(Entry::has_actor) || old.map(|old| old.written) != base;
 
+        // A write that changes nothing succeeds even for a replaced state. A `state` of `None` is a deletion.
         if old_bytes == new_bytes {
             if let Some(last_request) = state.and_then(|state| state.last_request) {
                 self.touch(slot, key, last_request);

@@ -21,7 +21,8 @@ use crate::placement::offers::peer_of;
 /// A key whose actor still runs on an earlier owner of its slot.
 struct Awaited {
     host: HostId,
-    /// In fenced placement, the actor has certainly stopped when this lease store version is in full effect.
+    /// In fenced placement, the actor has certainly stopped when this lease store version is *in full effect*: all
+    /// leases of earlier versions have expired.
     until: u64,
     /// The receipt for the next request.
     receipt: Receipt,
@@ -119,7 +120,8 @@ impl AwaitedKeys {
         self.keys.remove(key);
     }
 
-    /// Returns the next request for each host that has awaited keys.
+    /// Returns the next request for each host that has awaited keys, and forgets the other hosts. First issues the
+    /// receipts for the changes that have got their backups, which makes those requests due immediately.
     pub(crate) fn requests(&mut self, shared_store: Option<&SharedStore>) -> BTreeMap<HostId, Collect> {
         let mut requests = BTreeMap::new();
         for (SlotKey { slot, key }, awaited) in &mut self.keys {
@@ -188,10 +190,10 @@ impl AwaitedKeys {
         last_response.is_some_and(|responded_at| now < responded_at + TRANSFER_TIMEOUT)
     }
 
-    /// Returns the keys whose actors on `host` have stopped, given that placement version `number` is in full effect.
-    pub(crate) fn stopped_on(&self, host: &HostId, number: u64) -> Vec<SlotKey> {
+    /// Returns the keys whose actors on `host` have stopped, given that the placement `version` is in full effect.
+    pub(crate) fn stopped_on(&self, host: &HostId, version: u64) -> Vec<SlotKey> {
         let stopped =
-            self.keys.iter().filter(|(_, awaited)| awaited.host == *host && awaited.until <= number);
+            self.keys.iter().filter(|(_, awaited)| awaited.host == *host && awaited.until <= version);
         stopped.map(|(key, _)| key.clone()).collect()
     }
 
@@ -221,6 +223,7 @@ impl AwaitedKeys {
         match store.write_late(*slot, key, base, state, now) {
             Ok(version) => {
                 awaited.first_version.get_or_insert(version);
+                // Keep the first waiting change, and replace the last.
                 awaited.unacknowledged.truncate(1);
                 awaited.unacknowledged.push(WrittenChange { number, version });
             }

@@ -82,7 +82,8 @@ impl Stragglers {
         changes
     }
 
-    /// Records the end of a straggler, with the state that it has saved for `hand_over`.
+    /// Records the end of a straggler, with the state that it has saved for `hand_over`. Forgets the straggler if
+    /// nothing is left to collect.
     pub(crate) fn end(&mut self, key: &SlotKey, state: Option<HandedState>, now: Instant) {
         let Some(straggler) = self.by_key.get_mut(key) else { return };
         straggler.ended_at = Some(now);
@@ -101,7 +102,8 @@ impl Stragglers {
         count_before - self.by_key.len()
     }
 
-    /// Applies the new owner's receipt, and returns the key's next change if the response has `bytes_left`.
+    /// Applies the new owner's receipt, and sends the responses that have waited for it. Returns the key's next
+    /// change, unless no `bytes_left` remain for it. Forgets a straggler that has ended and has no further change.
     pub(crate) fn collect(
         &mut self,
         slot_key: &SlotKey,

@@ -13,7 +13,7 @@ pub(crate) enum Winner {
     Receiver,
     /// The receiver knows of no partition. If it has paused the slot, then it was the host that peers had
     /// declared dead, and the sender wins.
-    Unpaused,
+    UnpausedHost,
 }
 
 impl Winner {
@@ -22,7 +22,7 @@ impl Winner {
         match self {
             Self::Sender => true,
             Self::Receiver => false,
-            Self::Unpaused => !is_open,
+            Self::UnpausedHost => !is_open,
         }
     }
 }

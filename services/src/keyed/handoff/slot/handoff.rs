@@ -22,7 +22,7 @@ impl SlotState {
     /// Adds each of `hosts` to the slot's previous owners, unless that host has already been asked to release
     /// the slot. Applies only while the slot is waiting for a release from all other hosts. Used only in
     /// best-effort placement.
-    pub(crate) fn ask_all<'h>(&mut self, hosts: impl Iterator<Item = &'h HostId>) {
+    pub(crate) fn wait_for_all<'h>(&mut self, hosts: impl Iterator<Item = &'h HostId>) {
         for host in hosts {
             let Awaiting::AllHosts { asked } = &mut self.awaiting else { return };
             if let Err(index) = asked.binary_search(host) {
@@ -96,8 +96,12 @@ impl SlotState {
     pub(crate) fn receive_fenced(&mut self, sender: &HostId, handoff: HandoffState) {
         self.previous_owners.retain(|owner| owner.period.host != *sender);
 
-        // The higher generation wins. Within one generation, the states in custody win over a copy.
-        let is_preferred = (handoff.generation, handoff.is_fresh) >= (self.generation, self.has_custody());
+        let is_preferred = if handoff.generation == self.generation {
+            // Within one generation, only a copy loses, and only against states in custody.
+            handoff.is_fresh || !self.has_custody()
+        } else {
+            handoff.generation > self.generation
+        };
         if self.phase == Phase::Waiting && is_preferred {
             self.adopt(handoff);
         } else if handoff.is_fresh {
@@ -109,7 +113,8 @@ impl SlotState {
     /// which that owner has already handed the slot, if any.
     ///
     /// If both hosts have used the slot concurrently, returns the action that completes the resolution of that
-    /// conflict. Without a `winner`, the previous owner's keys are unknown, so all local actors must stop.
+    /// conflict. `winner` is `None` if the actors have no state to hand off. The previous owner's keys are then
+    /// unknown, so all local actors must stop.
     pub(crate) fn receive_by_view(
         &mut self,
         sender: &HostId,
@@ -128,6 +133,7 @@ impl SlotState {
         if handoff.is_fresh && handoff.is_used {
             return self.receive_used_slot(handoff, winner);
         }
+        // The handoff is a mere copy, or the slot was unused. Neither affects a slot that is already open.
         if is_open {
             return None;
         }
@@ -135,8 +141,12 @@ impl SlotState {
         if handoff.is_fresh {
             self.awaiting = Awaiting::Nobody;
         }
-        // States in custody win over a copy. Otherwise the higher generation wins.
-        let is_preferred = (handoff.is_fresh, handoff.generation) >= (self.has_custody(), self.generation);
+        // Without fencing, generations do not reliably order the owners, so states in custody always win over a copy.
+        let is_preferred = if handoff.is_fresh == self.has_custody() {
+            handoff.generation >= self.generation
+        } else {
+            handoff.is_fresh
+        };
         if is_preferred && !self.is_used_here() {
             self.adopt(handoff);
         }
@@ -183,7 +193,7 @@ impl SlotState {
     ///
     /// If this host ignored the handoff, the previous owner would redirect the next owner to this host. By
     /// then, this host may have left.
-    pub(crate) fn forwards(&self, handoff: &HandoffState) -> bool {
+    pub(crate) fn must_forward(&self, handoff: &HandoffState) -> bool {
         self.phase == Phase::Elsewhere && handoff.is_fresh && !self.is_responsible()
     }
 
@@ -216,8 +226,9 @@ impl SlotState {
     /// it is not the owner.
     pub(crate) fn may_release(&self, mode: PlacementMode, requester: &HostId) -> bool {
         let is_owner = self.owner.as_ref() == Some(requester);
-        let is_open_to_all = mode == PlacementMode::BestEffort && !self.has_custody();
-        self.phase == Phase::Elsewhere && !self.is_draining && (is_owner || is_open_to_all)
+        // Without custody, a release transfers no responsibility, so best-effort placement answers any host.
+        let answers_any_host = mode == PlacementMode::BestEffort && !self.has_custody();
+        self.phase == Phase::Elsewhere && !self.is_draining && (is_owner || answers_any_host)
     }
 
     /// Releases the slot to `requester`, together with its states. The states also stay here, because the response

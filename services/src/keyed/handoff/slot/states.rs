@@ -24,6 +24,8 @@ impl SlotState {
         matches!(self.custody, Custody::Held)
     }
 
+    /// Unlike [`has_custody`](Self::has_custody), also covers an open slot, and states that were sent but not
+    /// acknowledged.
     pub(super) fn is_responsible(&self) -> bool {
         self.phase == Phase::Open || matches!(self.custody, Custody::Held | Custody::Sent { .. })
     }
@@ -142,7 +144,7 @@ impl SlotState {
     }
 
     /// Drops the saved states of an open slot whose keys have had no request within `idle_timeout`. Returns
-    /// the number of dropped states.
+    /// the number of dropped states. Scans only when a scan is due, and schedules the next.
     pub(crate) fn expire_if_idle(&mut self, idle_timeout: Duration, now: Instant) -> usize {
         if self.phase != Phase::Open || self.next_expiry.is_some_and(|due| now < due) {
             return 0;
@@ -151,6 +153,7 @@ impl SlotState {
         let count_before = self.states.len();
         let mut oldest_request = now;
         self.states.retain(|key, state| {
+            // Older versions hand off no time of the last request, so such a state ages from its first scan.
             let last_request = *state.last_request.get_or_insert(now);
             let is_idle = last_request + idle_timeout <= now;
             if is_idle {

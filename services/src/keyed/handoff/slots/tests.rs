@@ -213,7 +213,7 @@ fn best_effort_owner_is_replaced_once_despite_lost_or_duplicate_responses() {
     let _lost_response = release(&mut other, &owner).unwrap();
     for expected in [vec![(0, SlotAction::Stop(StopReason::Replaced))], vec![]] {
         owner.take_actions();
-        owner.ask_for(&host(1), &[0], Instant::now());
+        owner.wait_for_host(&host(1), &[0], Instant::now());
         let response = release(&mut other, &owner).unwrap();
         let wait_id = wait_id(&owner, &other);
         receive(&mut owner, &other, response, wait_id);
