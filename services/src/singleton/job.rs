@@ -95,6 +95,7 @@ impl Services {
         let mut runs = SingletonRuns::new(&self.inner, name)?;
         let mut delay = Duration::ZERO;
         loop {
+            // Subscribe before the wait, so that a leave that begins just as the claim arrives is not missed.
             let mut leave = NodeSingletons::of(&self.inner).leave.subscribe();
             let claim = self.wait_for_singleton(name, delay).await?;
             // A graceful leave waits until this guard is dropped, which happens after the future is dropped.
@@ -112,7 +113,7 @@ impl Services {
             delay = match outcome {
                 Some(Ok(result)) => return Ok(result),
                 Some(Err(panic_backoff)) => panic_backoff,
-                // The singleton was cancelled.
+                // The singleton was cancelled by a leave, a better replica, or the end of the claim.
                 None => Duration::ZERO,
             };
         }
@@ -154,9 +155,11 @@ impl Services {
         tokio::select! {
             biased;
             reason = claim.registration.ended() => match reason {
+                // The node has stopped.
                 Ended::Unknown => Err(Stopped),
                 _ => Ok(None),
             },
+            // The node may no longer work, for example because a seed has refused it.
             _ = refusal.changed() => Ok(None),
             result = claim.watchdog.watch(self.while_up_to_date(singleton)) => Ok(Some(result)),
         }

@@ -157,6 +157,9 @@ impl Standby {
     }
 
     /// Waits in line until it is this standby's turn, and then claims the name.
+    ///
+    /// The standby leaves the line while its node may not claim, its replica is outranked, or its caller is blocked.
+    /// It then enters the line like a new standby, so its timer starts again.
     async fn claim_in_turn(self) -> ClaimResult {
         let inner = &self.services.inner;
         let (name, _) = &self.key;
@@ -166,6 +169,7 @@ impl Standby {
         let mut place_in_line = None;
         let mut gate = JoinGate::default();
         let notifier = inner.write().claim_notifier(&self.key);
+
         let is_alone = inner.read().registry.member_count() <= 1;
         // Until the peers know of this standby, one of them may assume that it is first in line.
         let mut timer = TurnTimer::new(if is_alone { Duration::ZERO } else { SETTLING_TIME });
@@ -358,6 +362,7 @@ fn standbys<'s>(state: &'s State, name: &str) -> impl Iterator<Item = &'s Arc<En
 /// The sort key of a standby. The fields are compared in order, and the lowest rank is first in line.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Rank<'e> {
+    /// The most recently started node comes first, and a node whose start is unknown comes last.
     node_started: Reverse<Option<SystemTime>>,
     node: &'e NodeId,
     registration_number: u64,

@@ -93,7 +93,8 @@ impl Watchdog {
         is_blocked.then(|| self.name.clone())
     }
 
-    /// Polls `singleton` until the watchdog ends the claim.
+    /// Polls `singleton`, and records each poll. Once the watchdog has ended the claim, the future stays pending, and
+    /// the caller must drop it.
     pub(super) async fn watch<T>(&self, singleton: impl Future<Output = T>) -> T {
         let mut singleton = pin!(singleton);
         poll_fn(|cx| {
@@ -113,7 +114,8 @@ impl Watchdog {
         .await
     }
 
-    /// Counts one tick, and ends the claim if the thread has been blocked for too long.
+    /// Counts one tick. Wakes an idle singleton to test its thread, and ends the claim if that thread has been blocked
+    /// for too long. If the claim must stay, logs the block once.
     pub(super) fn tick(&self, cluster: &Cluster) {
         let view = cluster.view();
         let mut state = lock(&self.state);
