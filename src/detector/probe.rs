@@ -350,7 +350,8 @@ impl Detector {
             next_due = now + self.config.probe_interval;
         }
 
-        // Align the neighbour probe with the random probe, so that the thread wakes once for both.
+        // Align the neighbour probe with the random probe, so that the thread wakes once for both. This never
+        // affects a random round, for which `random_due` is `previous_due`, and has therefore passed.
         if let Some(random_due) = self.next_probe[ProbeKind::Random as usize]
             && random_due > now
         {
@@ -359,8 +360,9 @@ impl Detector {
         self.next_probe[kind as usize] = Some(next_due);
     }
 
-    /// Adds `delta` to the local health score if `kind` is a probe of a random member. Probes of the ring
-    /// neighbour are ignored, because they always target the same member and would bias the score.
+    /// Adds `delta` to the local health score if `kind` is a probe of a random member. A positive `delta`
+    /// means worse health. Probes of the ring neighbour are ignored, because they always target the same
+    /// member and would bias the score.
     fn update_health(&mut self, kind: ProbeKind, delta: i32) {
         if kind == ProbeKind::Random {
             self.health.apply(delta);
@@ -405,18 +407,19 @@ impl Detector {
         }
 
         let run = ping.from.run();
-        let requester = match piggyback {
+        let verified_sender = match piggyback {
             Piggyback::Yes => member_at(view, &ping.from, from),
+            // The ack is bare whoever the sender is, so skip the lookup.
             Piggyback::No => None,
         };
-        let Some(requester) = requester else {
+        let Some(sender) = verified_sender else {
             let ack = Ack::empty(ping.seq);
             return Ok(Action::bare_response(from, run, Message::Ack(ack)));
         };
 
         let ack = Ack { seq: ping.seq, payload: payload.clone(), digest: view.digest(now) };
         let mut messages: SmallVec<[Message; 1]> = smallvec![Message::Ack(ack)];
-        if let Some(notice) = self.state_notice(requester, view) {
+        if let Some(notice) = self.state_notice(sender, view) {
             messages.push(notice);
         }
         Ok(Action::Send { to: from, run, messages, piggyback: Piggyback::Yes, report: None })
@@ -516,19 +519,22 @@ impl Detector {
         }
         self.member_stats.note(&id, rtt);
 
+        // One of the missed updates may be the dead message for a current suspect.
         if has_missed_updates {
             self.schedule_suspect_probe(view, now);
         }
         Ok(Some(Action::Measured { id, rtt, payload: ack.payload, differs: has_missed_updates }))
     }
 
-    /// Updates the estimates of the network's round-trip time and packet loss.
+    /// Updates the estimates of the network's round-trip time and packet loss. After a prompt ack, the target
+    /// also stops counting as slow.
     fn record_direct_ack(&mut self, round: &ProbeRound, rtt: Duration) {
         // The smoothed estimate gets a capped sample. The median gets the true one, to detect a slow network.
         self.round_trip.note(rtt.min(self.config.probe_timeout));
         self.round_trip.note_any(rtt);
 
         let id = &round.target.id;
+        // A member that responds this fast cannot be mistaken for an unreachable host (see `silence.rs`).
         if rtt <= self.connect_timeout() {
             self.member_stats.mark_prompt(id);
         }

@@ -22,11 +22,11 @@ pub struct RoundTrip {
     /// Number of samples that were ever added to the ring buffer.
     total_samples: usize,
     /// Median of the recent round-trip time samples.
-    usual: Duration,
+    median: Duration,
 }
 
 impl RoundTrip {
-    /// Adds a round-trip time sample to the smoothed estimate.
+    /// Adds a round-trip time sample to the smoothed estimate, but not to the [median](Self::note_any).
     pub fn note(&mut self, rtt: Duration) {
         let Some(smoothed) = self.smoothed else {
             self.smoothed = Some(rtt);
@@ -49,14 +49,14 @@ impl RoundTrip {
         let sample_count = self.total_samples.min(MEDIAN_WINDOW);
         let samples = &mut window[..sample_count];
         samples.sort_unstable();
-        self.usual = samples[(sample_count - 1) / 2];
+        self.median = samples[(sample_count - 1) / 2];
     }
 
     /// Returns the median of the recent round-trip times, or zero if none has been measured. Acks that
     /// arrived after their timeout are included. A few slow members do not affect the median.
     #[doc(alias = "median")]
     pub fn usual(&self) -> Duration {
-        self.usual
+        self.median
     }
 
     /// Returns the time within which nearly all acks arrive: the smoothed round-trip time plus four
@@ -86,7 +86,7 @@ const LOSS_WINDOW: f32 = 8.0;
 #[derive(Clone, Copy, Debug, Default)]
 struct MemberProbes {
     /// Smoothed round-trip time in microseconds, or zero before the first ack.
-    micros: u32,
+    rtt_micros: u32,
     loss: f32,
     /// Number of pings that the loss rate currently averages over, up to [`LOSS_WINDOW`].
     pings: f32,
@@ -129,9 +129,9 @@ impl MemberRoundTrips {
         let member = self.entry(id);
 
         // A new sample has a weight of 1/4.
-        let previous = if member.micros == 0 { sample } else { member.micros };
+        let previous = if member.rtt_micros == 0 { sample } else { member.rtt_micros };
         let smoothed = (u64::from(previous) * 3 + u64::from(sample)) / 4;
-        member.micros = smoothed as u32;
+        member.rtt_micros = smoothed as u32;
         member.note_ack();
     }
 
@@ -141,10 +141,11 @@ impl MemberRoundTrips {
     }
 
     /// Resets the loss statistics of a member that has rejoined. The pings that were lost while it was down
-    /// say nothing about the quality of its network.
+    /// say nothing about the quality of its network. Only the round-trip time is kept, so the member also
+    /// stops counting as slow.
     pub fn forget_losses(&mut self, id: &NodeId) {
         if let Some(member) = self.members.get_mut(&id.run()) {
-            *member = MemberProbes { micros: member.micros, ..MemberProbes::default() };
+            *member = MemberProbes { rtt_micros: member.rtt_micros, ..MemberProbes::default() };
         }
     }
 
@@ -187,7 +188,7 @@ impl MemberRoundTrips {
     /// Returns the probe statistics of a member, or `None` if none are recorded.
     pub fn stats(&self, id: &NodeId) -> Option<ProbeStats> {
         let member = self.members.get(&id.run())?;
-        let rtt = (member.micros > 0).then(|| Duration::from_micros(member.micros.into()));
+        let rtt = (member.rtt_micros > 0).then(|| Duration::from_micros(member.rtt_micros.into()));
         Some(ProbeStats { rtt, loss: member.loss, missed: member.missed })
     }
 }

@@ -74,7 +74,6 @@ impl LivenessCheck {
     /// Ends a check whose target has responded. A claimant is reported as running. A holder simply keeps its
     /// name.
     fn succeed(self) -> Option<Action> {
-        let (CheckStep::Dial(..) | CheckStep::End(..)) = self.step else { return None };
         let CheckTarget::Claimant(claimant) = self.target else { return None };
         let alive = Box::new(Alive::of(&claimant));
         Some(Action::Found { alive })
@@ -82,6 +81,7 @@ impl LivenessCheck {
 
     /// Ends a check whose target has not responded. A holder becomes suspect. A claimant is ignored.
     fn fail(self, evidence: Evidence) -> Option<Action> {
+        // The accusation applies to the incarnation that was pinged, which is stored in the step.
         let (CheckStep::Dial(_, pinged) | CheckStep::End(_, pinged)) = self.step else { return None };
         let CheckTarget::Holder(id) = self.target else { return None };
         Some(Action::Accuse { id, incarnation: pinged.incarnation, evidence })
@@ -137,7 +137,7 @@ impl LivenessChecks {
 
 impl Detector {
     /// Schedules a liveness check of the member `id`. The check starts after one probe interval. Called when
-    /// another node tries to join under that member's name.
+    /// another node tries to join under that member's name. Does nothing if probing is disabled.
     pub fn claimed(&mut self, id: NodeId, now: Instant) {
         if !self.config.probe_interval.is_zero() {
             self.checks.begin(CheckTarget::Holder(id), now + self.config.probe_interval);
@@ -162,6 +162,7 @@ impl Detector {
             match check.step {
                 CheckStep::Ping => self.send_check_ping(check.target, view, now, rng, actions),
                 CheckStep::Dial(seq, pinged) => {
+                    // Even without a dial, the UDP ping may be acknowledged until the deadline.
                     let deadline = now + self.config.suspicion_base();
                     if self.is_pinged_over_streams(&pinged) {
                         actions.push(Action::stream_ping(seq, &pinged, deadline));
@@ -195,6 +196,7 @@ impl Detector {
             CheckTarget::Claimant(claimant) => claimant.clone(),
             CheckTarget::Holder(id) => match view.get(id.name()) {
                 Some(holder) if holder.id == *id && holder.state == MemberState::Alive => holder.clone(),
+                // The holder is already suspect or gone, or has been replaced.
                 _ => return,
             },
         };
@@ -207,6 +209,7 @@ impl Detector {
         self.checks.reschedule(target, CheckStep::Dial(seq, member), dial_at);
     }
 
+    /// Fails a check that has received no response by its deadline.
     fn on_check_timeout(&self, check: LivenessCheck, now: Instant) -> Option<Action> {
         // If this node was stalled, the ack may still be unread.
         if self.was_stalled(check.due, now) {
@@ -224,7 +227,7 @@ impl Detector {
             Finding::Alive => self.remove_check(seq)?.succeed(),
             Finding::Refused => self.remove_check(seq)?.fail(Evidence::Refused),
             // The UDP ping may still be acknowledged.
-            Finding::Vacant | Finding::Unreachable | Finding::Inconclusive => None,
+            Finding::UnconfirmableExit | Finding::Unreachable | Finding::Inconclusive => None,
         }
     }
 

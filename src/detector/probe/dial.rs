@@ -74,7 +74,7 @@ pub(super) enum Finding {
     /// The process has exited, but the helpers (the peers that are asked for an indirect ping) cannot confirm
     /// that with a refusal. Either a proxy accepts their connections, or they have no UDP and have not seen
     /// the FIN.
-    Vacant,
+    UnconfirmableExit,
     /// The connection attempt has not reached the member's host.
     Unreachable,
     /// The dial shows nothing, for example because the process is only stalled.
@@ -91,10 +91,10 @@ fn interpret(outcome: DialOutcome, route: Route, after_fin: bool) -> Finding {
 
         DialOutcome::Refused if route.is_proxied => Finding::Unreachable,
         DialOutcome::Refused if route.has_udp => Finding::Refused,
-        DialOutcome::Refused if after_fin => Finding::Vacant,
+        DialOutcome::Refused if after_fin => Finding::UnconfirmableExit,
         DialOutcome::Refused => Finding::Unreachable,
 
-        DialOutcome::Closed if after_fin && route.has_udp => Finding::Vacant,
+        DialOutcome::Closed if after_fin && route.has_udp => Finding::UnconfirmableExit,
         DialOutcome::Closed if after_fin || route.is_proxied => Finding::Unreachable,
         DialOutcome::Closed => Finding::Inconclusive,
     }
@@ -136,8 +136,9 @@ impl Detector {
         let expected = *self.expected.get(&seq).ok_or(ProbeDropReason::UnknownSequence)?;
         let target = self.dial_target(seq, expected).ok_or(ProbeDropReason::UnknownSequence)?;
 
-        let finding = self.finding(target, outcome, route, now);
-        // Any other finding ends the pending connection attempt, which would count as an unreachable host.
+        let finding = self.evaluate_dial(target, outcome, route, now);
+        // A dial that stays pending counts as evidence of an unreachable host. Unless that is the finding,
+        // mark the dial as no longer pending, even if the connection was refused.
         if finding != Finding::Unreachable {
             self.stream_connected(seq);
         }
@@ -149,6 +150,7 @@ impl Detector {
                 let action = self.on_check_response(seq, finding);
                 Ok(Actions::from_iter(action))
             }
+            // `dial_target` has already rejected the other pings, which never dial.
             _ => Ok(Actions::new()),
         }
     }
@@ -166,17 +168,20 @@ impl Detector {
     }
 
     /// Interprets a dial in the light of the target's recent close, the configuration and recent packet loss.
-    fn finding(&self, target: &NodeId, outcome: DialOutcome, route: Route, now: Instant) -> Finding {
+    fn evaluate_dial(&self, target: &NodeId, outcome: DialOutcome, route: Route, now: Instant) -> Finding {
         let close = self.recent_close(target, now);
         let after_fin = close.is_some_and(|close| close.is_fin);
-        // The current route omits the closed connection, so prefer the route recorded at the close.
+        // `route` describes only the connections that are still open. After a close, use the route that was
+        // recorded for the closed connection.
         let route = close.map_or(route, |close| close.route);
 
         match interpret(outcome, route, after_fin) {
-            Finding::Refused | Finding::Vacant if !self.config.count_refusals => Finding::Inconclusive,
+            Finding::Refused | Finding::UnconfirmableExit if !self.config.count_refusals => {
+                Finding::Inconclusive
+            }
             // Only the unanswered UDP pings distinguish a crash from a proxy that restarts, and on a lossy
             // network they prove nothing.
-            Finding::Vacant if outcome == DialOutcome::Closed && self.losses.is_lossy() => {
+            Finding::UnconfirmableExit if outcome == DialOutcome::Closed && self.losses.is_lossy() => {
                 Finding::Unreachable
             }
             finding => finding,
@@ -222,10 +227,11 @@ impl Detector {
         }
 
         match finding {
-            // The helpers dial after a quarter of the nack delay, and report a refusal immediately.
+            // The helpers dial after a quarter of the nack delay and report a refusal immediately, so half of
+            // the delay is enough for their reports.
             Finding::Refused => round.on_exit(finding, nack_delay / 2, now),
             // The helpers will see no refusal, so wait until their nacks have had time to arrive.
-            Finding::Vacant => round.on_exit(finding, nack_delay + ack_timeout, now),
+            Finding::UnconfirmableExit => round.on_exit(finding, nack_delay + ack_timeout, now),
             // A round treats an unreachable host like a connection attempt that is still pending.
             Finding::Unreachable => round.is_dial_pending = true,
             Finding::Alive | Finding::Inconclusive => {}
@@ -252,7 +258,7 @@ impl ProbeRound {
     /// Records that the target's process has exited, and gives the helpers at most `max_wait` to confirm that.
     fn on_exit(&mut self, finding: Finding, max_wait: Duration, now: Instant) {
         self.is_port_closed = true;
-        self.needs_nacks_as_proof = finding == Finding::Vacant;
+        self.needs_nacks_as_proof = finding == Finding::UnconfirmableExit;
         self.deadline = self.deadline.min(now + max_wait);
 
         // Stop waiting for the direct ack, so that the helpers are asked immediately.

@@ -58,6 +58,13 @@ struct PendingDial {
     nack_due: Instant,
 }
 
+impl PendingDial {
+    /// Returns `true` if the nack is so late that this node must have been stalled.
+    fn was_node_stalled(self, now: Instant) -> bool {
+        now > self.nack_due + MAX_NACK_LATENESS
+    }
+}
+
 impl RelayedPing {
     /// Creates an action that sends `messages` to the peer that requested the indirect ping.
     fn response(&self, messages: SmallVec<[Message; 1]>) -> Action {
@@ -82,7 +89,7 @@ impl RelayedPing {
     fn timeout_response(&self, local: &Member, can_report_unreachable: bool, now: Instant) -> Action {
         let mut messages: SmallVec<[Message; 1]> = smallvec![self.nack()];
 
-        let is_unreachable = self.pending_dial.is_some_and(|dial| now <= dial.nack_due + MAX_NACK_LATENESS);
+        let is_unreachable = self.pending_dial.is_some_and(|dial| !dial.was_node_stalled(now));
         if is_unreachable && can_report_unreachable && self.supports_silence_reports {
             // On the wire, the report is a suspect message with this evidence and no helpers of its own.
             let report = Suspect::of(&self.target, local.id.shared_name(), Evidence::Silent { helpers: 0 });
@@ -96,8 +103,8 @@ impl RelayedPing {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RelayStep {
     /// Connect to the ping's target to find out whether it refuses connections. Then send a nack to the
-    /// requesting peer at the given time.
-    Dial(Instant),
+    /// requesting peer at `nack_due`.
+    Dial { nack_due: Instant },
     /// Send a nack to the peer that requested the ping.
     Nack,
     /// Wait for the relayed ping to expire.
@@ -236,7 +243,7 @@ impl Detector {
         let nack_due = now + self.config.nack_delay();
         let is_dial_useful = self.config.count_refusals || self.config.early_verdicts;
         if is_dial_useful && self.is_pinged_over_streams(target) {
-            (RelayStep::Dial(nack_due), now + self.dial_delay())
+            (RelayStep::Dial { nack_due }, now + self.dial_delay())
         } else {
             (RelayStep::Nack, nack_due)
         }
@@ -247,11 +254,13 @@ impl Detector {
         let can_report_unreachable = self.can_report_unreachable();
         let relays = &mut self.relays;
         while let Some(seq) = relays.timers.pop_due(now) {
+            // A relay that has already ended leaves its timer behind.
             let Some(relay) = relays.all.get_mut(&seq) else { continue };
 
+            // If the timer fires after the relay has expired, skip the remaining steps.
             let step = if now < relay.expires { relay.step } else { RelayStep::End };
             match step {
-                RelayStep::Dial(nack_due) => {
+                RelayStep::Dial { nack_due } => {
                     relay.step = RelayStep::Nack;
                     relay.pending_dial = Some(PendingDial { nack_due });
                     relays.timers.set(seq, nack_due);

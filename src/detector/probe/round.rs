@@ -137,7 +137,8 @@ impl Detector {
     ) {
         let Some(target) = self.next_target(kind, view, rng) else { return };
         let deadline = now + self.round_duration();
-        if kind == ProbeKind::Random && self.health.score() > 0 {
+        let is_extended_by_poor_health = self.health.score() > 0;
+        if kind == ProbeKind::Random && is_extended_by_poor_health {
             self.degraded_rounds += 1;
         }
 
@@ -174,6 +175,9 @@ impl Detector {
         }
     }
 
+    /// Chooses the target of a `Neighbour` round, or returns `None` to skip the round. The target is this
+    /// node's neighbour on the ring, unless a suspect is due for a probe because this node may have missed
+    /// its dead message.
     fn next_neighbour_target(&mut self, view: &View) -> Option<Arc<Member>> {
         // If acks are late or lost, extra pings would only add load.
         if !self.can_report_unreachable() {
@@ -213,8 +217,11 @@ impl Detector {
         (timeout > self.config.probe_timeout).then_some(timeout)
     }
 
-    /// Returns how long to wait for a direct ack before sending indirect pings. An unhealthy node waits
-    /// longer.
+    /// Returns how long to wait for a direct ack before sending indirect pings:
+    ///
+    /// - More than `probe_timeout` if most acks are slow.
+    /// - Exactly `probe_timeout` if this node is unhealthy or has no measurements to use.
+    /// - Otherwise, a time that follows the measured round-trip time, up to `probe_timeout`.
     pub(super) fn ack_timeout(&self) -> Duration {
         if let Some(timeout) = self.slow_ack_timeout() {
             return timeout;
@@ -262,23 +269,22 @@ impl Detector {
         rng: &mut impl Rng,
         actions: &mut Actions,
     ) {
+        let is_neighbour_round = kind == ProbeKind::Neighbour;
+
         // If the random probe is outstanding too, the whole cluster may be slow.
         let is_random_probe_pending = self.rounds[ProbeKind::Random as usize].is_some();
-        if kind == ProbeKind::Neighbour && !round.is_port_closed && is_random_probe_pending {
-            round.phase = ProbePhase::Direct { until: now + self.ack_timeout() };
+        if is_neighbour_round && !round.is_port_closed && is_random_probe_pending {
+            self.prolong_direct_phase(round, now);
             return;
         }
 
-        // A `Closed` round has already dialled at its start.
-        let can_dial =
-            kind != ProbeKind::Closed && self.is_pinged_over_streams(&round.target) && now < round.deadline;
-        if can_dial && !round.is_dial_pending && !round.is_port_closed {
+        if self.should_dial(round, kind, now) {
             actions.push(Action::stream_ping(round.seq, &round.target, round.deadline));
             round.is_dial_pending = true;
 
             // A neighbour probe needs helpers only if the connection is not established.
-            if kind == ProbeKind::Neighbour {
-                round.phase = ProbePhase::Direct { until: now + self.ack_timeout() };
+            if is_neighbour_round {
+                self.prolong_direct_phase(round, now);
                 return;
             }
         }
@@ -288,6 +294,18 @@ impl Detector {
         } else {
             self.send_indirect_pings(round, kind, view, now, rng, actions);
         }
+    }
+
+    /// Waits for the direct ack for one more ack timeout.
+    fn prolong_direct_phase(&self, round: &mut ProbeRound, now: Instant) {
+        round.phase = ProbePhase::Direct { until: now + self.ack_timeout() };
+    }
+
+    /// Returns `true` if a round whose direct ping has timed out can dial its target, and has not done so.
+    fn should_dial(&self, round: &ProbeRound, kind: ProbeKind, now: Instant) -> bool {
+        // A `Closed` round dials at its start.
+        let has_dialled = kind == ProbeKind::Closed || round.is_dial_pending || round.is_port_closed;
+        !has_dialled && self.is_pinged_over_streams(&round.target) && now < round.deadline
     }
 
     /// Asks random alive peers to ping the target.
@@ -328,27 +346,28 @@ impl Detector {
         let id = round.target.id.clone();
         self.member_stats.note_lost(&id);
 
+        // Store the helpers that confirm the exit, because `exit_of` reports them after the round has ended.
         if round.needs_nacks_as_proof {
             let witnesses = round.nacking_helpers().map(|helper| helper.member.id.shared_name().clone());
             self.closes.set_witnesses(&id, witnesses.collect());
         }
 
-        if let Some(evidence) = self.record_failure(&round, kind) {
+        let evidence =
+            self.connection_evidence(&round).or_else(|| self.record_unexplained_failure(&round, kind));
+        if let Some(evidence) = evidence {
             actions.push(Action::Accuse { id, incarnation: round.target.incarnation, evidence });
         }
     }
 
-    /// Returns the evidence against the target of a failed round, or `None` if the target should not be
-    /// suspected. If this node or the network may be at fault, also updates local health and the loss history.
-    fn record_failure(&mut self, round: &ProbeRound, kind: ProbeKind) -> Option<Evidence> {
-        if round.is_port_closed {
-            // Leave local health unchanged: the target is at fault, and the helpers had less time than usual.
-            return Some(Evidence::Refused);
-        }
-        if let Some(evidence) = self.unreachable_evidence(round) {
-            return Some(evidence);
-        }
+    /// Returns the evidence that the target's port is closed or its host is unreachable. Such a failure is
+    /// the target's fault, so it affects neither local health nor the loss history.
+    fn connection_evidence(&self, round: &ProbeRound) -> Option<Evidence> {
+        if round.is_port_closed { Some(Evidence::Refused) } else { self.unreachable_evidence(round) }
+    }
 
+    /// Updates the loss history and local health after a failure that this node or the network may have
+    /// caused. Returns the evidence against the target, or `None` if the target should not be suspected.
+    fn record_unexplained_failure(&mut self, round: &ProbeRound, kind: ProbeKind) -> Option<Evidence> {
         // Every helper should have sent a nack, so a missing nack indicates packet loss.
         let helpers = round.helpers.len();
         let nacks = round.nacking_helpers().count();
@@ -356,7 +375,7 @@ impl Detector {
             self.losses.note_lost();
         }
 
-        // There was no refusal and no unreachable host, so leave it to the random probes to suspect the member.
+        // Only a random round suspects a member without evidence from a connection attempt.
         if kind != ProbeKind::Random {
             return None;
         }

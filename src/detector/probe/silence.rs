@@ -147,6 +147,7 @@ impl Detector {
 
             let is_unreachable = can_report_unreachable && round.is_host_unreachable();
             if is_unreachable && !self.member_stats.may_be_slow(&report.id) {
+                // The next call of `on_time` ends the round, and suspects the target.
                 round.deadline = now;
             }
             return Ok(());
@@ -180,6 +181,7 @@ impl ProbeRound {
         let has_own_evidence = self.was_ping_sent && self.is_dial_pending;
         let is_confirmed = !self.helpers.is_empty()
             && self.helpers.iter().all(|helper| helper.has_nacked && helper.found_host_unreachable);
+        // A cluster of two has no helpers, so this node instead waits for as long as a helper would.
         has_own_evidence && (is_confirmed || self.has_waited_alone)
     }
 }

@@ -39,7 +39,30 @@ pub(super) struct Close {
 #[derive(Debug, Default)]
 pub(super) struct Closes(Vec<Close>);
 
+impl Close {
+    /// Includes an earlier close by the same member.
+    fn merge(&mut self, earlier: &Self) {
+        // A member that crashes closes all of its connections, but not all with a FIN.
+        self.is_fin |= earlier.is_fin;
+        // Assume the less reliable route: proxied, or without UDP, if either route was.
+        self.route.is_proxied |= earlier.route.is_proxied;
+        self.route.has_udp &= earlier.route.has_udp;
+    }
+}
+
 impl Closes {
+    /// Adds a close, which absorbs any earlier close by the same member. Drops it if the list is full.
+    fn add(&mut self, mut close: Close) {
+        let Self(closes) = self;
+        if let Some(index) = closes.iter().position(|earlier| earlier.id == close.id) {
+            let earlier = closes.remove(index);
+            close.merge(&earlier);
+        }
+        if closes.len() < MAX_CLOSES {
+            closes.push(close);
+        }
+    }
+
     /// Returns the time of the oldest close that still needs a probe.
     pub(super) fn due(&self) -> Option<Instant> {
         let Self(closes) = self;
@@ -96,7 +119,7 @@ impl Detector {
 
     /// Schedules an immediate probe of `member`, whose connection has ended unexpectedly. `is_fin` says
     /// whether it ended with a FIN rather than an error.
-    pub fn connection_closed(&mut self, member: &Member, mut is_fin: bool, mut route: Route, now: Instant) {
+    pub fn connection_closed(&mut self, member: &Member, is_fin: bool, route: Route, now: Instant) {
         if self.config.probe_interval.is_zero() || !self.is_pinged_over_streams(member) {
             return;
         }
@@ -105,19 +128,8 @@ impl Detector {
         let Closes(closes) = &mut self.closes;
         closes.retain(|close| now <= close.at + lifetime);
 
-        // Merge with an earlier close. A member that crashes closes all of its connections, but not all with a
-        // FIN. The merged route is the less reliable one: proxied, or without UDP, if either route was.
-        if let Some(index) = closes.iter().position(|close| close.id == member.id) {
-            let earlier = closes.remove(index);
-            is_fin |= earlier.is_fin;
-            route.is_proxied |= earlier.route.is_proxied;
-            route.has_udp &= earlier.route.has_udp;
-        }
-
-        if closes.len() < MAX_CLOSES {
-            let id = member.id.clone();
-            closes.push(Close { id, at: now, is_fin, route, is_probed: false, witnesses: Vec::new() });
-        }
+        let id = member.id.clone();
+        self.closes.add(Close { id, at: now, is_fin, route, is_probed: false, witnesses: Vec::new() });
     }
 
     /// Returns the evidence that the process of the member `id` has exited. Call this after a refused
