@@ -204,13 +204,14 @@ impl AccusationHistory {
     }
 
     /// Records an accusation against `member`. If the same accusation is already recorded and unresolved,
-    /// updates its outcome instead.
+    /// updates its outcome instead. If a different accusation is unresolved, closes that one first.
     pub fn note(&mut self, member: &NodeId, accusation: &Accusation, outcome: AccusationOutcome) {
         let accusations = &mut self.entry(member).accusations;
 
         if let Some((last, last_outcome)) = accusations.last_mut()
             && *last_outcome == AccusationOutcome::Open
         {
+            // The evidence and the confirmations change over time, so they do not identify an accusation.
             let is_same_accusation = last.by == accusation.by && last.at == accusation.at;
             if is_same_accusation {
                 last.clone_from(accusation);

@@ -184,6 +184,7 @@ impl MemberMap {
 
         let old_entry = self.store(member, hash, fingerprint);
         if let Some(old) = &old_entry.member {
+            // The new record was added to the totals above, so take the replaced record out of them.
             self.counts[old.state as usize] -= 1;
             self.digest ^= digest_part(old.state, old_entry.fingerprint);
         } else if self.len() > self.page_count() * MAX_LOAD {
@@ -193,18 +194,20 @@ impl MemberMap {
     }
 
     /// Writes a member to the entry that has its name, or else to an unused entry. Returns the previous content
-    /// of that entry.
+    /// of that entry. Grows the page and `max_page_len` if necessary, but leaves `counts` and `digest` to the
+    /// caller.
     fn store(&mut self, member: Arc<Member>, hash: u32, fingerprint: u32) -> Entry {
         let page = self.page_mut(hash);
         let index = match position(page, hash, member.name()) {
             Some(index) => index,
             None => unused_position(page),
         };
-        let page_len = page.len();
 
         let entries = Arc::make_mut(page);
         let new_entry = Entry { hash, fingerprint, member: Some(member) };
         let old_entry = std::mem::replace(&mut entries[index], new_entry);
+
+        let page_len = entries.len();
         self.max_page_len = self.max_page_len.max(page_len);
         old_entry
     }
@@ -421,6 +424,7 @@ fn fingerprint(member: &Member) -> u32 {
     hasher.write(&member.id.run().to_le_bytes());
     hasher.write(&member.incarnation.to_le_bytes());
     hasher.write(member.name().as_bytes());
+    // The state is mixed in with XOR instead of being hashed, so that `digest_part` can take it out again.
     hasher.finish() as u32 ^ member.state as u32
 }
 

@@ -121,9 +121,10 @@ const MAX_ACCUSERS: u32 = 32;
 pub struct Suspicion {
     bounds: Bounds,
     start: Instant,
-    /// Time at which the most recent confirmation of the suspicion arrived. The suspicion's deadline is never
-    /// earlier than this time.
-    last_confirmed: Instant,
+    /// Time of the most recent evidence that could shorten the timeout: a confirmation, a claim to the
+    /// suspect's name, or its exit. The deadline is never earlier, so such evidence cannot move it into the
+    /// past.
+    last_evidence_at: Instant,
     /// The first accuser.
     accuser: Name,
     /// The other accusers, in order of arrival.
@@ -152,6 +153,9 @@ pub struct Suspicion {
     exit_quorum: Option<u32>,
 }
 
+/// The index of the first accuser. The accusers in `confirmed_by` follow it.
+const FIRST_ACCUSER: usize = 0;
+
 /// Returns the bit mask for the accuser at `index`. A `u128` is wide enough because the upper limit on
 /// `suspicion_mult` keeps the number of accusers below 128.
 fn accuser_bit(index: usize) -> u128 {
@@ -176,7 +180,7 @@ impl Suspicion {
         let mut suspicion = Self {
             bounds,
             start: now,
-            last_confirmed: now,
+            last_evidence_at: now,
             accuser,
             confirmed_by: SmallVec::new(),
             witnesses: 0,
@@ -193,7 +197,7 @@ impl Suspicion {
         if evidence.is_full() {
             suspicion.witnesses = 1;
         }
-        suspicion.note_connection_attempt(0, evidence);
+        suspicion.note_connection_attempt(FIRST_ACCUSER, evidence, now);
         suspicion
     }
 
@@ -216,21 +220,20 @@ impl Suspicion {
         let lowest_quorum = self.exit_quorum.map_or(quorum, |previous| previous.min(quorum));
         self.exit_quorum = Some(lowest_quorum);
 
-        // If the refusals are now enough, the suspicion ends now: its deadline is then `last_confirmed`.
+        // If the refusals are now enough, the suspicion ends now: its deadline is then `last_evidence_at`.
         if self.is_refused() {
-            self.last_confirmed = now;
+            self.last_evidence_at = now;
         }
     }
 
     /// Records the result of an accuser's attempt to connect to the suspect: whether the connection was
     /// refused or the host was unreachable.
-    fn note_connection_attempt(&mut self, accuser_index: usize, evidence: Evidence) {
+    fn note_connection_attempt(&mut self, accuser_index: usize, evidence: Evidence, now: Instant) {
         match evidence {
             Evidence::Refused => self.refused_bits |= accuser_bit(accuser_index),
             Evidence::Silent { helpers } => {
                 if self.silent_bits == 0 {
-                    // The callers have just set `last_confirmed` to the time of this report.
-                    self.silent_since = self.last_confirmed;
+                    self.silent_since = now;
                 }
                 self.silent_bits |= accuser_bit(accuser_index);
                 self.silent_helpers = self.silent_helpers.max(helpers);
@@ -250,23 +253,39 @@ impl Suspicion {
     /// A new accuser counts if it shortens the timeout, either as a needed confirmation or as a further
     /// witness. Any accuser counts if it adds a connection result that the suspicion still needs.
     pub fn weigh(&self, from: &str, evidence: Evidence) -> Confirmation {
-        // The result of a connection attempt is useful until enough accusers have reported the same result.
-        let is_useful_refusal = evidence == Evidence::Refused && self.bounds.refusals && !self.is_refused();
-        let is_useful_silence = evidence.is_silence() && self.frozen_limit.is_some() && !self.is_silent();
-
-        let is_new = if let Some(index) = self.accuser_index(from) {
-            // A known accuser counts again if a later connection attempt gave it new evidence.
-            let has_reported_refusal = self.refused_bits & accuser_bit(index) != 0;
-            let has_reported_silence = self.silent_bits & accuser_bit(index) != 0;
-            (is_useful_refusal && !has_reported_refusal) || (is_useful_silence && !has_reported_silence)
-        } else {
-            let accusers = self.confirmed_by.len() as u32 + 1;
-            let is_needed = accusers <= self.bounds.needed;
-            let is_useful_witness = evidence.is_full() && accusers < self.bounds.max_effective_accusers();
-            let adds_connection_result = (is_useful_refusal || is_useful_silence) && accusers < MAX_ACCUSERS;
-            is_needed || is_useful_witness || adds_connection_result
+        let is_new = match self.accuser_index(from) {
+            Some(index) => self.adds_connection_result(index, evidence),
+            None => self.needs_another_accuser(evidence),
         };
         if is_new { Confirmation::New } else { Confirmation::Known }
+    }
+
+    /// Returns `true` if `evidence` is a needed connection result that this accuser has not reported before.
+    fn adds_connection_result(&self, accuser_index: usize, evidence: Evidence) -> bool {
+        let reported_bits = if evidence == Evidence::Refused { self.refused_bits } else { self.silent_bits };
+        let has_reported = reported_bits & accuser_bit(accuser_index) != 0;
+        self.is_needed_connection_result(evidence) && !has_reported
+    }
+
+    /// Returns `true` if a further accuser with this evidence could shorten the timeout.
+    fn needs_another_accuser(&self, evidence: Evidence) -> bool {
+        let confirmations = self.confirmed_by.len() as u32;
+        let accusers = confirmations + 1;
+
+        let needs_confirmation = confirmations < self.bounds.needed;
+        let needs_witness = evidence.is_full() && accusers < self.bounds.max_effective_accusers();
+        let needs_connection_result = self.is_needed_connection_result(evidence) && accusers < MAX_ACCUSERS;
+        needs_confirmation || needs_witness || needs_connection_result
+    }
+
+    /// Returns `true` if `evidence` is a refusal or an unreachable host, that result is counted, and too few
+    /// accusers have reported it so far.
+    fn is_needed_connection_result(&self, evidence: Evidence) -> bool {
+        match evidence {
+            Evidence::Refused => self.bounds.refusals && !self.is_refused(),
+            Evidence::Silent { .. } => self.frozen_limit.is_some() && !self.is_silent(),
+            _ => false,
+        }
     }
 
     /// Records a confirmation by the member `from`, unless the confirmation adds nothing new. Returns whether
@@ -276,12 +295,12 @@ impl Suspicion {
             return Confirmation::Known;
         }
 
-        self.last_confirmed = now;
+        self.last_evidence_at = now;
         let index = match self.accuser_index(&from) {
             Some(index) => index,
             None => self.add_accuser(from, evidence),
         };
-        self.note_connection_attempt(index, evidence);
+        self.note_connection_attempt(index, evidence, now);
         Confirmation::New
     }
 
@@ -301,18 +320,19 @@ impl Suspicion {
     pub fn claim(&mut self, now: Instant) {
         if !self.claimed {
             self.claimed = true;
-            self.last_confirmed = now;
+            self.last_evidence_at = now;
         }
     }
 
     /// Returns the time at which the suspect is declared dead unless it refutes.
     pub fn deadline(&self) -> Instant {
+        // Enough refusals end the suspicion immediately.
         if self.is_refused() {
-            return self.last_confirmed;
+            return self.last_evidence_at;
         }
 
         let timeout = self.apply_frozen_limit(self.confirmed_timeout());
-        self.last_confirmed.max(self.start + timeout)
+        self.last_evidence_at.max(self.start + timeout)
     }
 
     /// Returns the timeout that follows from the numbers of confirmations and witnesses.
@@ -326,7 +346,8 @@ impl Suspicion {
         }
     }
 
-    /// Adjusts `timeout` to the time for which the suspect's host may be paused.
+    /// Adjusts `timeout` to the time for which the suspect's host may be paused. For an unreachable host, the
+    /// limit can shorten or extend the timeout. For any other host, it can only extend the timeout.
     fn apply_frozen_limit(&self, timeout: Duration) -> Duration {
         let Some(frozen_limit) = self.frozen_limit else { return timeout };
 
@@ -391,10 +412,10 @@ impl Suspicion {
         !self.claimed && (self.confirmed_by.len() as u32) < self.bounds.needed
     }
 
-    /// Restarts the suspicion timeout, keeping the confirmations received so far.
+    /// Restarts the suspicion timeout, and keeps the confirmations received so far.
     pub fn renew(&mut self, now: Instant) {
         self.start = now;
-        self.last_confirmed = now;
+        self.last_evidence_at = now;
         self.silent_since = now;
     }
 
@@ -404,7 +425,7 @@ impl Suspicion {
     /// If a timestamp was recorded during the stall, it moves only by the remainder of the stall plus
     /// `grace`.
     pub fn postpone(&mut self, stall: Duration, grace: Duration, now: Instant) {
-        for timestamp in [&mut self.start, &mut self.last_confirmed, &mut self.silent_since] {
+        for timestamp in [&mut self.start, &mut self.last_evidence_at, &mut self.silent_since] {
             let age = now.saturating_duration_since(*timestamp);
             *timestamp += stall.min(age) + grace;
         }

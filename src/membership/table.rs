@@ -272,7 +272,7 @@ impl Members {
             }
         }
 
-        while let Some(name) = self.suspicions.next_reminder(now) {
+        while let Some(name) = self.suspicions.pop_due_reminder(now) {
             if let Some(decision) = self.remind_suspect(&name, now) {
                 return Some(decision);
             }
@@ -280,6 +280,8 @@ impl Members {
         None
     }
 
+    /// Builds the dead message for a suspicion that has timed out, and handles it like any other dead
+    /// message.
     fn declare_suspect_dead(&self, name: &Name, now: Instant, rng: &mut impl Rng) -> RuleResult {
         let record = self.members.get(name).ok_or(UpdateDropReason::Unknown)?;
         let running = self.suspicions.get(name).ok_or(UpdateDropReason::Unknown)?;
@@ -308,8 +310,8 @@ impl Members {
 
         let mut suspect = self.suspicion_message(record);
         if reminder == Reminder::Question {
-            // Ask for the current incarnation: all library versions send it in response to an outdated
-            // suspect message.
+            // The question is a suspect message that is deliberately outdated by one incarnation. It accuses
+            // nobody, but all library versions respond to it with their current incarnation.
             suspect.incarnation = suspect.incarnation.saturating_sub(1);
         }
         Some(Decision::send_to(record.addr, record.id.run(), Message::Suspect(suspect)))
@@ -336,6 +338,7 @@ impl Members {
             }
         }
 
+        // A member that has completed its probation is readmitted with the alive message that was held back.
         while let Some(alive) = self.flaps.pop_completed_probation(now) {
             self.version += 1;
             let Some(record) = self.members.get(alive.id.name()) else { continue };

@@ -60,7 +60,8 @@ impl Members {
         let is_same_instance = record.id.run() == alive.id.run();
         let is_same_address = record.addr == canonical(alive.addr);
 
-        // An address that the member may not move to is either its former address, or another node's.
+        // The message has a different address, but is not a valid move. Either it is older than the member's
+        // last move, or another node wants the name.
         if !is_same_address && !self.may_move(record, &alive, now) {
             let predates_move = is_same_instance && has_instances && alive.incarnation < record.incarnation;
             if predates_move {
@@ -68,17 +69,19 @@ impl Members {
             }
             return self.claim_name(record, alive.into_owned(), now);
         }
-        // For the same instance, the record itself shows whether the message is outdated.
+
+        // A tombstone matters only for another instance. For the same instance, the record shows below
+        // whether the message is outdated.
         if !is_same_instance && is_tombstoned {
             return self.answer_tombstoned(&alive, now);
         }
 
-        let has_higher_incarnation = alive.incarnation > record.incarnation;
         let incarnation_step = alive.incarnation.saturating_sub(record.incarnation);
         if incarnation_step > self.config.max_incarnation_step {
             return Err(UpdateDropReason::IncarnationStep);
         }
 
+        let has_higher_incarnation = alive.incarnation > record.incarnation;
         // If the wire format has no instance numbers, a new address is the only sign of a restart.
         let has_restarted_elsewhere = !is_same_address && !has_instances;
         let replaces_gone_instance = !is_same_instance && record.state.is_gone();
@@ -103,16 +106,19 @@ impl Members {
         }
 
         let mut alive = Cow::Borrowed(alive);
+        // In some wire formats, port 0 stands for the port that the receiver uses.
         if alive.addr.port() == 0 && self.config.wire.has_default_port() {
             alive.to_mut().addr.set_port(self.local.addr.port());
         }
         let addr = canonical(alive.addr);
         check_addr(addr, self.local.addr).map_err(|_| UpdateDropReason::Address)?;
+        // HashiCorp's format distinguishes an IPv4 address from its IPv6-mapped form, so the form must stay.
         if alive.addr != addr && !self.config.wire.keeps_address_form() {
             alive.to_mut().addr = addr;
         }
 
-        if addr != self.local.addr && !self.config.allows(addr.ip()) {
+        let is_allowed = addr == self.local.addr || self.config.allows(addr.ip());
+        if !is_allowed {
             return Err(UpdateDropReason::NotAllowed);
         }
         Ok(alive)
@@ -233,6 +239,7 @@ impl Members {
         let has_same_content = alive.matches(record);
 
         let mut member = alive.into_member(now);
+        // `since` is the time of the last change of state, and the state stays the same.
         if is_same_instance && record.state == MemberState::Alive {
             member.since = record.since;
         }
@@ -242,6 +249,7 @@ impl Members {
         if record.state.is_gone() {
             decision.changes.push(Change::Joined(member.clone()));
         } else if !is_same_instance {
+            // The member has restarted before its death was noticed, so report that death first.
             let replaced = Arc::new(record.with_state(MemberState::Dead, record.incarnation, now));
             let why = Accusation::by(member.id.shared_name(), Evidence::Replaced, now);
             decision.changes.push(Change::Dead { member: replaced, why });
@@ -273,7 +281,8 @@ impl Members {
         let name = record.id.shared_name();
         let is_same_instance = record.id == alive.id;
         let is_duplicate = is_same_instance && record.state == MemberState::Alive;
-        if is_duplicate || record.addr != canonical(alive.addr) || !self.answers.allows(name, now) {
+        let needs_reply = !is_duplicate && record.addr == canonical(alive.addr);
+        if !needs_reply || !self.answers.allows(name, now) {
             return Err(UpdateDropReason::Stale);
         }
 

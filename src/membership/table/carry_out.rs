@@ -152,6 +152,9 @@ impl Members {
     }
 
     /// Applies the parts of a decision that precede the change to a member's record and suspicion.
+    ///
+    /// This step and the next move the fields that they consume out of `decision`. They leave the events and
+    /// the messages, which [`Members::carry_out`] turns into actions.
     fn apply_bookkeeping(
         &mut self,
         decision: &mut Decision,
@@ -267,7 +270,9 @@ impl Members {
             self.flaps.note_refutation(&member.id, now);
         }
 
-        // Peers that know only the claimant never confirm the suspicion, so a live claimant replaces them.
+        // Peers that know only the claimant never confirm the suspicion. If the claimant is known to be
+        // running, the suspicion therefore counts as fully confirmed. Otherwise, a ping finds out whether it
+        // is running.
         if self.name_conflicts.has_live_claimant(name, now) {
             running.suspicion.claim(now);
         }
@@ -313,8 +318,8 @@ impl Members {
                     follow_ups.push(MembershipAction::CountDegradedSuspicion);
                 }
                 Change::Refuted(member) => {
-                    // The refutation may be a stale message from an instance that is gone, and no other node
-                    // will suspect that instance.
+                    // If the name is claimed, the refutation may be a stale message from a holder that is
+                    // gone. No other node will suspect that holder, so check it again.
                     if self.name_conflicts.is_claimed(name, now) {
                         follow_ups.push(MembershipAction::ProbeHolder(member.id.clone()));
                     }
@@ -328,7 +333,7 @@ impl Members {
     }
 
     /// Remembers that another node wants to join under an existing member's name, and requests a liveness
-    /// check of the existing member.
+    /// check of the existing member. If that member is already suspect, also requests a ping of the claimant.
     fn keep_claim(
         &mut self,
         claim: Alive,
@@ -371,16 +376,16 @@ impl Members {
         // The local node is never reaped, even after it has left.
         if name == self.local.id.shared_name() {
             self.local = member.clone();
-        } else if !stays_restored && let Some(reap_at) = self.reap_at(&member) {
-            // The member is gone, so its name is free.
-            if let Some(claimant) = self.name_conflicts.take(name, now) {
-                follow_ups.push(MembershipAction::ProbeClaimant(claimant));
-            }
-            self.reaping.set(name.clone(), reap_at);
+        } else if !stays_restored {
+            self.release_if_gone(&member, now, follow_ups);
         }
 
-        // This reads the old record, so it must precede the insertion.
-        self.repeat_missed_leaves(&member, follow_ups);
+        if member.state == MemberState::Left {
+            self.last_leave = self.last_leave.max(Some(member.since));
+        } else {
+            // This reads the old record, so it must precede the insertion.
+            self.repeat_missed_leaves(&member, follow_ups);
+        }
         self.flaps.cancel_obsolete_probation(&member);
         let old = self.members.put(member.clone());
 
@@ -392,6 +397,16 @@ impl Members {
         self.schedule_replacement_scan(&member, now);
         self.oldest.update(name, Some(&member), &self.members);
         self.version += 1;
+    }
+
+    /// If `member` is dead or has left, schedules its removal and offers its name to a waiting claimant.
+    fn release_if_gone(&mut self, member: &Member, now: Instant, follow_ups: &mut Vec<MembershipAction>) {
+        let Some(reap_at) = self.reap_at(member) else { return };
+        let name = member.id.shared_name();
+        if let Some(claimant) = self.name_conflicts.take(name, now) {
+            follow_ups.push(MembershipAction::ProbeClaimant(claimant));
+        }
+        self.reaping.set(name.clone(), reap_at);
     }
 
     /// Removes a record and leaves a tombstone.

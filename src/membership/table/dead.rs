@@ -48,7 +48,8 @@ impl Members {
         }
 
         let new_state = if message.is_left() { MemberState::Left } else { MemberState::Dead };
-        if record.state == MemberState::Left || record.state == new_state {
+        let keeps_state = record.state == new_state || record.state == MemberState::Left;
+        if keeps_state {
             return self.raise_incarnation(record, message.incarnation);
         }
 
@@ -74,8 +75,8 @@ impl Members {
             Change::Dead { member: member.clone(), why }
         };
 
-        // Broadcast a death only if the accuser appears to receive packets or other members have confirmed
-        // it.
+        // An accuser that received no nacks may itself be cut off, so its report is passed on only if other
+        // members have confirmed it.
         let should_broadcast = self.should_broadcast(message.evidence) || !message.confirmed_by.is_empty();
         Decision {
             put: Some(member),
@@ -122,6 +123,7 @@ impl Members {
         let suspect = Suspect { id: message.id.clone(), incarnation: message.incarnation, from, evidence };
         let mut decision = self.suspect(&suspect, now, rng)?;
 
+        // `suspect` starts no suspicion of a flapping member, which it declares dead instead.
         if let SuspicionChange::Start(running) = &mut decision.suspicion {
             for accuser in accusers {
                 running.suspicion.confirm(accuser.clone(), common_evidence(message), now);
@@ -141,6 +143,8 @@ impl Members {
     ) -> RuleResult {
         let mut confirmations = Confirmations::new();
         for accuser in self.credible_accusers(message) {
+            // Pass on the results of connection attempts, which count even from a known accuser. An
+            // unreachable host belongs to the first accuser alone, and `common_evidence` covers a refusal.
             let found_host_unreachable = *accuser == message.by && message.evidence.is_silence();
             let evidence = if found_host_unreachable { message.evidence } else { common_evidence(message) };
             if running.suspicion.weigh(accuser, evidence) == Confirmation::New {

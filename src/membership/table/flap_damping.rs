@@ -253,6 +253,7 @@ impl FlapDamping {
         }
 
         let record = self.current_record(id, now);
+        // `current_record` has already discarded a death that is not recent.
         let has_died_recently = record.died.is_some();
         if has_died_recently || cause == DeathCause::Flapping {
             record.relapsed = true;
@@ -305,7 +306,7 @@ impl FlapDamping {
             return false;
         }
 
-        // Compare with the average, but multiply instead of dividing.
+        // The average is `other_refutations / cluster_size`. Multiply both sides to avoid the division.
         let all_refutations: usize =
             self.records.values().map(|record| self.recent_refutations(record, now)).sum();
         let other_refutations = all_refutations - member_refutations;
@@ -430,11 +431,14 @@ impl FlapDamping {
             }
             return;
         }
-        if self.probation.is_zero() || old.state == MemberState::Left {
+        let is_damping_disabled = self.probation.is_zero();
+        let had_left_deliberately = old.state == MemberState::Left;
+        if is_damping_disabled || had_left_deliberately {
             return;
         }
 
-        if old.id != new.id {
+        let has_restarted = old.id != new.id;
+        if has_restarted {
             let is_crash_loop = self.note_restart(&new.id, now);
             if is_crash_loop {
                 self.start_report(name, now + CRASH_LOOP_REPORT);
@@ -463,6 +467,7 @@ impl FlapDamping {
     /// Records that the dead member `id` was readmitted. Returns `true` if the member has relapsed, but has
     /// not been on probation.
     fn note_return(&mut self, id: &NodeId, cluster_size: usize, now: Instant) -> bool {
+        // A member that returns from a completed probation is not reported. This exempts only one return.
         if let Some(record) = self.records.get_mut(id.name())
             && record.has_served
         {
@@ -470,8 +475,9 @@ impl FlapDamping {
             return false;
         }
 
-        // This limit is more generous than that of `is_relapse`. In a small cluster, two relapsed members are
-        // too many for probation, but they are still reported if they are a minority.
+        // If too many members have relapsed, the network is at fault, and none is reported. This limit is
+        // more generous than that of `is_relapse`: in a small cluster, two relapsed members are too many for
+        // probation, but they are still reported if they are a minority.
         let are_two_a_minority = cluster_size > 4;
         let always_reported = if are_two_a_minority { 2 } else { 1 };
         let max_relapsed = (cluster_size / RELAPSE_DIVISOR).max(always_reported);

@@ -61,18 +61,13 @@ impl Members {
     }
 
     /// Rebroadcasts the leave messages that a returning member may have missed while it was considered dead.
-    /// Call this with every `new` record, before it is stored. It broadcasts only if that record marks a dead
-    /// member as alive again.
+    /// Call this before the `new` record is stored. It broadcasts only if that record marks a dead member as
+    /// alive again.
     ///
     /// Push/pull alone may not deliver these messages, because a partition can heal through a recently joined
     /// node. That node knows nothing about the members that left before it joined.
     pub(super) fn repeat_missed_leaves(&mut self, new: &Member, actions: &mut Vec<MembershipAction>) {
-        // Remember the latest leave, so that the table is scanned only if the member can have missed one.
-        if new.state == MemberState::Left {
-            self.last_leave = self.last_leave.max(Some(new.since));
-            return;
-        }
-
+        // The time of the latest leave avoids a scan of the table if the member cannot have missed any.
         let Some(last_leave) = self.last_leave else { return };
         if !self.config.compare_views {
             return;
@@ -85,6 +80,7 @@ impl Members {
             return;
         }
 
+        // The broadcasts go to the whole cluster, so further returning members do not repeat them.
         self.last_leave = None;
         let peers = self.members.iter().filter(|member| member.id != self.local.id);
         let left_meanwhile = peers.filter(|peer| peer.state == MemberState::Left && peer.since >= dead_since);
@@ -105,6 +101,7 @@ impl Members {
         is_alive_peer && (record.incarnation..=max_incarnation).contains(&incarnation)
     }
 
+    /// Returns a decision that starts tracking an unconfirmed death, unless it is already tracked.
     fn note_unconfirmed(&self, id: &NodeId, incarnation: u32) -> RuleResult {
         if self.unconfirmed_deaths.covers(id, incarnation) {
             return Err(UpdateDropReason::Stale);
@@ -130,6 +127,7 @@ impl Members {
             return self.accuse(&death.id, death.incarnation, Evidence::PushPull, now, rng).ok();
         }
 
+        // Notify the member, and queue the report again for the second call.
         let record = self.members.get(name)?;
         let notice = Message::Dead(self.death_notice(&death.id, death.incarnation));
         let mut decision = Decision::send_to(record.addr, death.id.run(), notice);

@@ -29,8 +29,8 @@ impl Members {
         }
         let local = &self.local;
 
-        // Only report a conflict, because two live nodes with the same name would keep raising their
-        // incarnations forever.
+        // Another instance at another address is a name conflict. Report it instead of refuting it, because
+        // two live nodes with the same name would keep raising their incarnations forever.
         let addr = canonical(alive.addr);
         let may_be_other_instance = alive.id.run() != local.id.run() || !self.config.wire.has_instances();
         if may_be_other_instance && addr != local.addr {
@@ -42,6 +42,8 @@ impl Members {
         if is_outdated || is_echo {
             return Err(UpdateDropReason::Stale);
         }
+
+        // Peers could prefer this message to the local record, for example if it predates a restart.
         self.refute(alive.incarnation, rng)
     }
 
@@ -107,7 +109,8 @@ impl Members {
     }
 
     /// Rebroadcasts this node's alive message. Called when a peer reports a previous instance of this node as
-    /// dead, because that peer may not know the current instance yet.
+    /// dead, because that peer may not know the current instance yet. Above the rate limit, the report is
+    /// dropped like any other message about a different instance.
     pub(super) fn repeat_alive(&self, now: Instant) -> RuleResult {
         let name = self.local.id.shared_name();
         if !self.answers.allows(name, now) {

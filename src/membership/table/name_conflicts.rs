@@ -51,6 +51,20 @@ impl NameConflict {
     fn is_verified(&self, now: Instant) -> bool {
         self.verified_until.is_some_and(|until| until > now)
     }
+
+    /// Replaces the stored message with `alive` and extends the claim, unless `alive` is older.
+    fn renew(&mut self, alive: Alive, until: Instant) {
+        if alive.incarnation < self.alive.incarnation {
+            return;
+        }
+
+        // An ack from the previous claimant says nothing about a different instance.
+        if alive.id != self.alive.id {
+            self.verified_until = None;
+        }
+        self.alive = alive;
+        self.until = until;
+    }
 }
 
 impl NameConflicts {
@@ -70,8 +84,8 @@ impl NameConflicts {
         }
 
         let until = now + lifetime;
-        let stored = claims.remove(&name).filter(|claim| claim.is_active(now));
-        let Some(mut claim) = stored else {
+        let active_claim = claims.get_mut(&name).filter(|claim| claim.is_active(now));
+        let Some(claim) = active_claim else {
             claims.insert(name, NameConflict { alive, until, verified_until: None, next_probe: until });
             return true;
         };
@@ -80,17 +94,7 @@ impl NameConflicts {
         if should_probe {
             claim.next_probe = until;
         }
-
-        // Keep the stored message if the new message is older.
-        if alive.incarnation >= claim.alive.incarnation {
-            // An ack from the previous claimant says nothing about a different instance.
-            if alive.id != claim.alive.id {
-                claim.verified_until = None;
-            }
-            claim.alive = alive;
-            claim.until = until;
-        }
-        claims.insert(name, claim);
+        claim.renew(alive, until);
         should_probe
     }
 

@@ -44,6 +44,8 @@ impl Members {
         if record.state == MemberState::Dead && self.applies_to_probation(message) {
             return self.restart_probation(record, message, now);
         }
+        // A member that is dead or has left cannot become suspect, but its record keeps the newer
+        // incarnation.
         if record.state.is_gone() {
             return self.raise_incarnation(record, message.incarnation);
         }
@@ -66,6 +68,7 @@ impl Members {
         let bounds = Bounds::new(&self.config, cluster_size);
 
         // Flap damping requires conclusive evidence, and a cluster that is large enough for confirmations.
+        // `bounds.needed` is the number of confirmations, and is zero in a smaller cluster.
         let can_damp = message.evidence.is_full() && bounds.needed > 0;
         if can_damp && self.flaps.is_flapping(&record.id, cluster_size, now) {
             let dead_message = self.own_dead_message(record, accusation, message.incarnation);
@@ -163,8 +166,9 @@ impl Members {
     }
 
     /// Records that the process of the suspected member `id` has exited. The member is then declared dead as
-    /// soon as all available peers have been refused a connection. Suspects are not available, and three peers
-    /// always suffice, because a dead message lists no more.
+    /// soon as every available node has had its connection refused. A node is available if it is alive, and
+    /// has not [closed its own connections](Exit::absent). Three nodes always suffice, because a dead message
+    /// lists no more accusers.
     ///
     /// Does nothing unless the member is suspected at this `incarnation`.
     pub fn exited(&mut self, id: &NodeId, incarnation: u32, exit: Exit, now: Instant) {
@@ -233,6 +237,8 @@ impl Members {
         }
         let name = record.id.shared_name();
 
+        // The member must refute within a suspicion timeout, or it counts as dead again. No confirmations are
+        // collected during a probation, so only a refused connection shortens the timeout.
         let bounds = Bounds::new(&self.config, self.members.present());
         let timeout = if message.evidence == Evidence::Refused { bounds.min } else { bounds.max };
         let flap = Some(ProbationChange::Accused(name.clone(), timeout));

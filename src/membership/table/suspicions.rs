@@ -58,7 +58,8 @@ impl RunningSuspicion {
         self.answer_due.map_or(deadline, |due| due.max(deadline))
     }
 
-    /// Returns the accusation, including all confirmations so far.
+    /// Returns the accusation, including all confirmations so far. Once the suspicion is silent, that
+    /// replaces the first accuser's evidence.
     pub(super) fn accusation(&self) -> Accusation {
         let confirmed_by = self.suspicion.confirmed_by().to_vec();
         let evidence = self.suspicion.silence().unwrap_or(self.accusation.evidence);
@@ -85,12 +86,24 @@ impl RunningSuspicion {
 
         // A regular reminder needs two intervals before the deadline. Timers tend to fire late, so accept one
         // and a half.
-        if 2 * time_left >= 3 * interval {
-            let elapsed = now.saturating_duration_since(since);
-            let backoff = elapsed.clamp(interval, MAX_REMINDER_INTERVALS * interval);
-            return Some(now + backoff.min(time_left / 2));
+        let has_time_for_regular_reminder = 2 * time_left >= 3 * interval;
+        if !has_time_for_regular_reminder {
+            return self.next_final_reminder_time(config, time_left, now);
         }
 
+        // Waiting for as long as has already elapsed doubles the interval with each reminder.
+        let elapsed = now.saturating_duration_since(since);
+        let backoff = elapsed.clamp(interval, MAX_REMINDER_INTERVALS * interval);
+        Some(now + backoff.min(time_left / 2))
+    }
+
+    /// Returns the time of the next final reminder, or `None` if none is left to send.
+    fn next_final_reminder_time(
+        &self,
+        config: &Config,
+        time_left: Duration,
+        now: Instant,
+    ) -> Option<Instant> {
         // The two final reminders are sent `2 * gap` and `gap` before the deadline.
         let gap = config.nack_delay() / 4;
         if !self.has_final_reminders(config) || gap.is_zero() || time_left <= gap {
@@ -194,8 +207,9 @@ impl Suspicions {
         change(&mut running.suspicion);
         self.deadlines.set(name.clone(), running.deadline());
 
-        // Unless this node is the only accuser, the first reminder is timed from the deadline, which may have
-        // moved.
+        // The first reminder is timed from the deadline, which may have moved. Keep the schedule if the final
+        // reminders have started, or if this node is the only accuser, whose reminders count from the start.
+        // A suspicion that has just become silent always gets a new schedule.
         let has_become_silent = !was_silent && running.suspicion.is_silent();
         let has_regular_reminder =
             !running.have_final_reminders_started() && self.reminders.get(name).is_some();
@@ -282,13 +296,29 @@ impl Suspicions {
         self.deadlines.cancel(name);
     }
 
-    /// Returns the next suspect whose reminder is due.
-    pub(super) fn next_reminder(&mut self, now: Instant) -> Option<Name> {
+    /// Removes a reminder that is due, and returns the name of its suspect.
+    pub(super) fn pop_due_reminder(&mut self, now: Instant) -> Option<Name> {
         self.reminders.pop_due(now)
     }
 
     /// Schedules the next reminder to a suspect, and returns the reminder to send now, if any. Extends the
     /// deadline if this is the first of the final reminders.
+    pub(super) fn remind(&mut self, name: &Name, now: Instant) -> Option<Reminder> {
+        self.extend_for_final_reminders(name, now);
+        let reminder = self.choose_reminder(name);
+
+        let running = self.running.get_mut(name)?;
+        if let Some(next_time) = running.next_reminder_time(&self.config, running.accusation.at, now) {
+            self.reminders.set(name.clone(), next_time);
+        }
+        if reminder.is_some() {
+            running.reminded = reminder;
+        }
+        reminder
+    }
+
+    /// Returns the kind of reminder that a suspect gets, or `None` if there are [too many](MAX_REMINDED)
+    /// suspects to remind this one.
     ///
     /// If this node is the only accuser, it keeps repeating the suspect message. Peers may be ignoring this
     /// node, the message may have been lost, or the failed probe may have been this node's fault.
@@ -299,29 +329,18 @@ impl Suspicions {
     ///
     /// For the same reason, only the accusers repeat the suspect message if the suspect's host is
     /// unreachable. They still repeat it because the host may merely have been paused.
-    pub(super) fn remind(&mut self, name: &Name, now: Instant) -> Option<Reminder> {
-        self.extend_for_final_reminders(name, now);
-        let is_sole_accuser = self.is_sole_accuser(name);
-        let has_too_many_suspects = self.running.len() > MAX_REMINDED;
-        let running = self.running.get_mut(name)?;
-
-        if let Some(next_time) = running.next_reminder_time(&self.config, running.accusation.at, now) {
-            self.reminders.set(name.clone(), next_time);
-        }
-
-        let reminder = if is_sole_accuser {
-            Reminder::Accusation
+    fn choose_reminder(&self, name: &Name) -> Option<Reminder> {
+        let running = self.running.get(name)?;
+        let repeats_accusation = if self.is_sole_accuser(name) {
+            true
         } else if running.suspicion.is_silent() {
-            if running.is_accuser(&self.local) { Reminder::Accusation } else { Reminder::Question }
-        } else if has_too_many_suspects {
+            running.is_accuser(&self.local)
+        } else if self.running.len() > MAX_REMINDED {
             return None;
-        } else if running.suspicion.is_proven() {
-            Reminder::Question
         } else {
-            Reminder::Accusation
+            !running.suspicion.is_proven()
         };
-        running.reminded = Some(reminder);
-        Some(reminder)
+        Some(if repeats_accusation { Reminder::Accusation } else { Reminder::Question })
     }
 
     /// Returns `true` if this node is the suspect's only accuser.
