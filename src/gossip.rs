@@ -157,6 +157,7 @@ impl<T> Gossip<T> {
                 evicted += 1;
             }
         };
+        // Only application broadcasts are prioritized by origin, so every update is queued as `Own`.
         self.queues.updates.push_body(
             BroadcastOrigin::Own,
             Some(name),
@@ -189,8 +190,9 @@ impl<T> Gossip<T> {
         mut on_outcome: impl FnMut(Option<T>, BroadcastOutcome),
     ) -> Result<(), TooLarge> {
         // A broadcast that `push` refuses as too large must not replace any other broadcast.
-        // `push` itself replaces the broadcast called `name`.
-        if bytes.len() <= self.queues.users.max_len() {
+        let will_be_accepted = bytes.len() <= self.queues.users.max_len();
+        if will_be_accepted {
+            // `push` itself replaces the broadcast called `name`.
             self.invalidate(None, replaces, &mut on_outcome);
         }
         self.queues.users.push(BroadcastOrigin::Own, name, bytes, ticket, on_outcome)
@@ -302,6 +304,7 @@ impl<T> Gossip<T> {
     /// Empties the queues and reports every broadcast as sent. Call this when the node has no peers to send
     /// to.
     pub fn finish(&mut self, on_outcome: impl FnMut(Option<T>, BroadcastOutcome)) {
+        // The caller is notified only of application broadcasts.
         self.queues.updates.finish(|_, _| {});
         self.queues.users.finish(on_outcome);
     }

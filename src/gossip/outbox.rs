@@ -1,6 +1,7 @@
 //! The outbox for relayed broadcasts. It groups the messages of one event loop iteration by destination peer,
 //! so that messages for the same peer share packets.
 
+use std::iter::Peekable;
 use std::net::SocketAddr;
 
 use super::SINGLE_MESSAGE_OVERHEAD;
@@ -15,14 +16,22 @@ use crate::wire::relay::BroadcastId;
 /// The destination of a packet: a node's address and its instance ID, if known.
 pub(super) type Destination = (SocketAddr, u64);
 
+/// A relay message, which asks its receiver to forward the broadcast `id` to the members of `segment`.
+#[derive(Debug)]
+pub(super) struct PendingRelay {
+    /// The sequence number, which the ack repeats.
+    pub(super) seq: u32,
+    pub(super) segment: Segment,
+    pub(super) id: BroadcastId,
+}
+
 /// The pending messages for one peer.
 #[derive(Debug, Default)]
 pub(super) struct Outgoing {
     /// Sequence numbers of the relay messages that were received from the peer and still need an ack.
     pub(super) acks: Vec<u32>,
-    /// Relay messages to send to the peer. Each entry holds the message's sequence number, a ring segment and
-    /// the broadcast ID. The peer should forward the broadcast to that segment.
-    pub(super) relays: Vec<(u32, Segment, BroadcastId)>,
+    /// Relay messages to send to the peer.
+    pub(super) relays: Vec<PendingRelay>,
     /// Total size in bytes of the broadcasts that the peer has requested since the outbox was last drained.
     pub(super) answered_bytes: usize,
     /// Broadcasts to announce to the peer.
@@ -65,19 +74,25 @@ impl Outbox {
             let messages = outgoing.encode(local_id, max_message_size, &find_broadcast);
             let mut unsent = messages.iter().filter(|message| message.len() <= max_message_size).peekable();
             while unsent.peek().is_some() {
-                // Fill one packet. The first message that does not fit starts the next packet.
                 let mut packer = Packer::body(&mut buffer);
-                while let Some(message) = unsent.peek() {
-                    if !packer.push_encoded(message) {
-                        break;
-                    }
-                    unsent.next();
-                }
+                fill_packet(&mut packer, &mut unsent);
 
+                // An empty packet means that the next message will never fit.
                 let Some(body) = packer.written() else { break };
                 send_packet(destination, body);
             }
         }
+    }
+}
+
+/// Moves messages from `unsent` into a packet. The first message that does not fit stays in `unsent`.
+#[inline]
+fn fill_packet<'a>(packer: &mut Packer<'_>, unsent: &mut Peekable<impl Iterator<Item = &'a Vec<u8>>>) {
+    while let Some(message) = unsent.peek() {
+        if !packer.push_encoded(message) {
+            return;
+        }
+        unsent.next();
     }
 }
 
@@ -97,7 +112,8 @@ impl Outgoing {
             }
         }
 
-        for (seq, segment, id) in &self.relays {
+        for PendingRelay { seq, segment, id } in &self.relays {
+            // The broadcast may have expired, or been replaced, since its relay was queued.
             let Some(broadcast) = find_broadcast(id) else { continue };
             if let Ok(message) = native::encode_relay(*seq, *segment, broadcast) {
                 messages.push(message);
@@ -156,7 +172,8 @@ mod tests {
         let outgoing = outbox.for_destination(to);
         outgoing.acks = vec![7, 8];
         let ids: Vec<_> = (0..11).map(|number| BroadcastId::of(&broadcast(number))).collect();
-        outgoing.relays = ids.iter().map(|id| (9, Segment::only(3), id.clone())).collect();
+        outgoing.relays =
+            ids.iter().map(|id| PendingRelay { seq: 9, segment: Segment::only(3), id: id.clone() }).collect();
         outgoing.announcements = (0..1000).map(|number| BroadcastId::of(&broadcast(number))).collect();
         outgoing.requests = ids[..2].to_vec();
         let (mut packets, mut relays, mut has) = (0, Vec::new(), Vec::new());

@@ -65,6 +65,8 @@ impl<T> GossipQueues<T> {
 
     /// Fills a packet with forwarded broadcasts, then this node's broadcasts, then membership updates. Calls
     /// `on_outcome` for each entry that has reached `max_transmissions` and leaves its queue.
+    ///
+    /// Each category is limited in advance to leave space for the later ones, which get whatever remains.
     pub(super) fn fill(
         &mut self,
         packer: &mut Packer<'_>,
@@ -81,10 +83,12 @@ impl<T> GossipQueues<T> {
             // Application broadcasts compete with membership updates for the whole packet.
             let updates_demand = updates.room(BroadcastOrigin::Own);
             let broadcasts_reserve = own_reserve.max(forwarded_reserve);
+            // If both have a reserve, that of the updates takes precedence.
+            let max_broadcasts_room = room - updates_reserve;
             let broadcasts_room =
-                allowance(room, updates_demand, broadcasts_reserve).min(room - updates_reserve);
+                allowance(room, updates_demand, broadcasts_reserve).min(max_broadcasts_room);
 
-            // Forwarded broadcasts compete with this node's broadcasts for that part of the packet.
+            // In the same way, forwarded broadcasts compete with this node's broadcasts for that part.
             let own_demand = broadcasts.room(BroadcastOrigin::Own);
             let max_forwarded_room = broadcasts_room.saturating_sub(own_reserve);
             let forwarded_room =
@@ -103,7 +107,8 @@ impl<T> GossipQueues<T> {
         }
 
         // Membership updates may use all the remaining space.
-        updates.fill(packer, BroadcastOrigin::Own, 0, max_transmissions, |ticks, outcome| {
+        let keep_free = 0;
+        updates.fill(packer, BroadcastOrigin::Own, keep_free, max_transmissions, |ticks, outcome| {
             let queued_at = *since + TICK * ticks;
             on_outcome(Ticket::News(queued_at), outcome);
         });

@@ -195,6 +195,9 @@ impl<T, K: Ord + Clone, B: BroadcastBody> BroadcastQueue<T, K, B> {
 
     /// Queues a broadcast whose `body` is encoded only when it is sent. `len` is the encoded length.
     ///
+    /// The broadcast replaces any broadcast with the same name. Calls `on_outcome` with the ticket of each
+    /// entry that is dropped, which can be the new broadcast itself if the queue is full.
+    ///
     /// # Errors
     /// Returns [`TooLarge`] if the broadcast does not fit into a packet.
     pub fn push_body(
@@ -215,11 +218,11 @@ impl<T, K: Ord + Clone, B: BroadcastBody> BroadcastQueue<T, K, B> {
             self.invalidate(name, &mut on_outcome);
         }
 
-        // Make space by dropping the entries that would be sent last.
+        // Make space by dropping the entries that would be sent last. An empty queue accepts any entry.
         while self.entries.len() >= self.max_entries || self.bytes + len > self.max_bytes {
             let Some((&last, _)) = self.entries.last_key_value() else { break };
             if origin == BroadcastOrigin::Forwarded && last.origin() == BroadcastOrigin::Own {
-                // A forwarded broadcast never displaces this node's own broadcasts.
+                // A forwarded broadcast never displaces this node's own broadcasts, so drop the new one.
                 on_outcome(ticket, BroadcastOutcome::Pruned);
                 return Ok(());
             }
@@ -290,18 +293,20 @@ impl<T, K: Ord + Clone, B: BroadcastBody> BroadcastQueue<T, K, B> {
         let mut cursor = SendOrder::lowest(origin, 0, LEN_SENTINEL);
         while let Some((&order, _)) = self.entries.iter_from(&cursor).next() {
             let room = packer.room().saturating_sub(keep_free).saturating_sub(PART_OVERHEAD);
-            if order.origin() != origin || room == 0 {
+            let is_past_origin = order.origin() != origin;
+            if is_past_origin || room == 0 {
                 break;
             }
             if usize::from(order.len()) > room {
-                // Skip to the first short enough entry with the same transmission count, or else to the next
-                // count.
+                // Within one transmission count, longer entries come first. Skip to the first entry that is
+                // short enough, or else to the next count. `room` fits a `u16`, because it is below a length.
                 cursor = SendOrder::lowest(origin, order.transmissions(), room as u16);
                 continue;
             }
 
             let Some(entry) = self.take(order) else { break };
             if !entry.body.write(packer) {
+                // The packer has refused the entry after all, so it stays queued for a later packet.
                 self.put(order, entry);
                 break;
             }

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use rand::{Rng, RngExt};
 
 use super::missing::MissingBroadcasts;
-use super::outbox::Outbox;
+use super::outbox::{Outbox, PendingRelay};
 use super::queue::BroadcastOutcome;
 use super::ring::{Ring, Segment, place};
 use super::stream_fallback::StreamFallback;
@@ -180,6 +180,8 @@ impl<T> Relays<T> {
 
     /// Returns `true` if this node's broadcasts can be sent along the relay tree. All members must support
     /// relaying. Gossip and probes must also be enabled, because their packets are used to repair losses.
+    ///
+    /// If they are enabled, this also updates the hash ring to match `view`.
     pub fn are_on(&mut self, view: &View, config: &Config) -> bool {
         let is_gossip_enabled = config.gossip_nodes > 0 && !config.gossip_interval.is_zero();
         let is_probing_enabled = !config.probe_interval.is_zero();
@@ -234,6 +236,7 @@ impl<T> Relays<T> {
         }
     }
 
+    /// Starts tracking the acks for a broadcast, and queues it for relaying to `segment`.
     fn open_relay(&mut self, segment: Segment, id: BroadcastId, ticket: Option<T>) {
         // The entry already exists if this node began relaying on its own initiative and a relay message
         // arrived afterwards.
@@ -334,7 +337,7 @@ impl<T> Relays<T> {
             if outgoing.answered_bytes >= max_body_size {
                 return;
             }
-            outgoing.relays.push((NO_ACK_SEQ, only_requester, id));
+            outgoing.relays.push(PendingRelay { seq: NO_ACK_SEQ, segment: only_requester, id });
         }
     }
 
@@ -368,12 +371,13 @@ impl<T> Relays<T> {
     ) {
         let is_timer_due = self.next_due().is_some_and(|deadline| deadline <= context.now);
         if !is_timer_due && self.queued.is_empty() && self.outbox.is_empty() {
-            // Build the ring only when needed, because the view changes on every iteration while a cluster
+            // Return before updating the ring, because the view changes on every iteration while a cluster
             // forms.
             return;
         }
         self.ring.follow(context.view, context.config.wire);
 
+        // These steps only fill the outbox. `relay_adopted` adds to the queue, so it precedes `relay_queued`.
         self.retry_unacknowledged(context, &mut on_outcome);
         self.relay_adopted(context);
         self.relay_queued(context, &mut on_outcome);
@@ -390,7 +394,8 @@ impl<T> Relays<T> {
         }
     }
 
-    /// Retries the relays that were not acknowledged in time.
+    /// Retries the relays that were not acknowledged in time. Gives up on a broadcast that is no longer
+    /// retained, or has used up its retries.
     fn retry_unacknowledged<R: ?Sized>(
         &mut self,
         context: &Surroundings<'_, R>,
@@ -415,7 +420,8 @@ impl<T> Relays<T> {
             for part in &mut relay.parts {
                 let Some(receiver) = part.retry_receiver(retry, context.view, &self.ring) else { continue };
                 part.to = receiver.id.clone();
-                self.outbox.for_member(receiver).relays.push((part.seq, part.segment, id.clone()));
+                let message = PendingRelay { seq: part.seq, segment: part.segment, id: id.clone() };
+                self.outbox.for_member(receiver).relays.push(message);
             }
 
             let backoff = Backoff::new(self.ack_timeout, Duration::MAX);
@@ -434,14 +440,16 @@ impl<T> Relays<T> {
                 continue;
             }
 
-            if self.rate_limit.take(context.now) {
+            let is_within_rate_limit = self.rate_limit.take(context.now);
+            if is_within_rate_limit {
                 let all_peers = Segment::all_but(self.ring.own());
                 self.open_relay(all_peers, id, None);
             }
         }
     }
 
-    /// Relays the newly queued broadcasts, and starts their retry timers.
+    /// Relays the newly queued broadcasts, and starts their retry timers. A broadcast without receivers is
+    /// complete immediately.
     fn relay_queued<R: Rng + ?Sized>(
         &mut self,
         context: &mut Surroundings<'_, R>,
@@ -461,7 +469,7 @@ impl<T> Relays<T> {
     }
 
     /// Splits `segment` into parts, and queues the broadcasts `ids` for one member in each part. Returns how
-    /// long to wait for the acks of those members.
+    /// long to wait for the acks of those members: at least twice the round-trip time of the slowest.
     fn relay_to_segment<R: Rng + ?Sized>(
         &mut self,
         segment: Segment,
@@ -475,11 +483,14 @@ impl<T> Relays<T> {
             ack_timeout = ack_timeout.max(2 * rtt);
 
             for id in ids {
+                // A newer broadcast may have replaced this one since it was queued.
                 let Some(relay) = self.open.get_mut(id) else { continue };
                 let seq = context.rng.random_range(NO_ACK_SEQ + 1..=u32::MAX);
                 relay.parts.push(Part { seq, segment: part, to: receiver.id.clone() });
                 self.expected.insert(seq, id.clone());
-                self.outbox.for_member(receiver).relays.push((seq, part, id.clone()));
+
+                let message = PendingRelay { seq, segment: part, id: id.clone() };
+                self.outbox.for_member(receiver).relays.push(message);
             }
         }
         ack_timeout

@@ -156,7 +156,7 @@ impl Ring {
     ) {
         let mut first = segment.first;
         for part in 1..=part_count {
-            // A part ends just before the first member of the next part.
+            // A part ends just before the first member of the next part. The last part ends with the segment.
             let members_so_far = member_count * part / part_count;
             let last = match self.peers_from(segment.first).nth(members_so_far) {
                 Some((next_place, _)) if part < part_count => next_place.wrapping_sub(1),
@@ -200,7 +200,8 @@ impl Ring {
     pub fn substitute(&self, segment: Segment, unresponsive: &NodeId) -> Option<&Arc<Member>> {
         // Search the rest of the segment after that member, or else start again at the segment's beginning.
         let rest = Segment { first: place(unresponsive).wrapping_add(1), last: segment.last };
-        let has_successor = segment.contains(rest.first) && self.count(rest) > 0;
+        let is_rest_within_segment = segment.contains(rest.first);
+        let has_successor = is_rest_within_segment && self.count(rest) > 0;
         let candidates = if has_successor { rest } else { segment };
         if self.count(candidates) == 0 {
             return None;
@@ -212,6 +213,7 @@ impl Ring {
 
     /// Returns the number of peers in `segment`.
     pub fn count(&self, segment: Segment) -> usize {
+        // The peers are sorted by position, so the segment is the index range `start..end`.
         let start = self.places.rank(segment.first);
         let end = self.places.partition_point(|(place, _)| *place <= segment.last);
         let wraps_around = segment.first > segment.last;
