@@ -100,12 +100,10 @@ pub fn compare(members: &MemberMap, summary: &[u8]) -> Result<Bytes, WireError> 
 pub fn find(view: &View, comparison: &[u8], rng: &mut impl Rng) -> Result<(OwnBytes, Bytes), WireError> {
     let (differing, peer_marks) = decode_comparison(comparison)?;
 
-    // The dead members are divided into groups by their name hashes, and each exchange requests one group.
-    let dead_groups = view.count(MemberState::Dead).div_ceil(MAX_DEAD_REQUESTS) as u32;
-    let requested_group = rng.random_range(0..dead_groups.max(1));
+    let requested_dead = DeadGroup::draw(view, rng);
 
     // Skip the scan of the table if there is nothing to send or to request.
-    if differing.is_empty() && peer_marks.is_empty() && dead_groups == 0 {
+    if differing.is_empty() && peer_marks.is_empty() && view.count(MemberState::Dead) == 0 {
         return Ok((encode_records(view, std::iter::empty()), Bytes::new()));
     }
 
@@ -114,7 +112,8 @@ pub fn find(view: &View, comparison: &[u8], rng: &mut impl Rng) -> Result<(OwnBy
     let mut is_peer_mark_matched = vec![false; peer_marks.len()];
     for (fingerprint, member) in view.members().fingerprinted() {
         let name_hash = hash_name(member);
-        if member.state == MemberState::Dead && name_hash % dead_groups == requested_group {
+        // The peer may know that a dead member has left, which no digest shows.
+        if member.state == MemberState::Dead && requested_dead.contains(name_hash) {
             to_request.push(name_hash);
         }
         if !differing.covers(name_hash) {
@@ -129,6 +128,7 @@ pub fn find(view: &View, comparison: &[u8], rng: &mut impl Rng) -> Result<(OwnBy
                 to_send.push(member);
             }
         } else if let Ok(index) = peer_marks.binary_search(&mark(name_hash, fingerprint)) {
+            // Both nodes have the same record.
             is_peer_mark_matched[index] = true;
         } else {
             // Either node may have the newer record.
@@ -149,6 +149,25 @@ pub fn find(view: &View, comparison: &[u8], rng: &mut impl Rng) -> Result<(OwnBy
     let records = encode_records(view, to_send.into_iter());
     let request = to_request.into_iter().flat_map(u32::to_le_bytes).collect();
     Ok((records, request))
+}
+
+/// The dead members whose records one exchange requests. To limit the size of the request, the dead members
+/// are divided into groups by their name hashes.
+struct DeadGroup {
+    index: u32,
+    group_count: u32,
+}
+
+impl DeadGroup {
+    /// Chooses a random group of about [`MAX_DEAD_REQUESTS`] members or fewer.
+    fn draw(view: &View, rng: &mut impl Rng) -> Self {
+        let group_count = view.count(MemberState::Dead).div_ceil(MAX_DEAD_REQUESTS).max(1) as u32;
+        Self { index: rng.random_range(0..group_count), group_count }
+    }
+
+    fn contains(&self, name_hash: NameHash) -> bool {
+        name_hash % self.group_count == self.index
+    }
 }
 
 /// Returns the member records that a peer has [requested](find), regardless of each member's state.
@@ -197,6 +216,7 @@ struct BucketSet {
 }
 
 impl BucketSet {
+    /// Creates an empty set. Fails if `bucket_count`, which comes from a peer, is out of range.
     fn empty(bucket_count: usize) -> Result<Self, WireError> {
         if !(1..=MAX_BUCKETS).contains(&bucket_count) {
             return Err(WireError::Malformed);

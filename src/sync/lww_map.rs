@@ -362,6 +362,8 @@ impl LwwMap {
         now: u64,
         room: Room,
     ) -> Result<(Applied, Key), NoRoom> {
+        // An evicting map chooses the time itself, because its writes are evicted in the order of their
+        // times.
         let time = match &mut self.eviction {
             Some(eviction) => eviction.next_write_time(now),
             None => now,
@@ -374,6 +376,7 @@ impl LwwMap {
         Ok((applied, stored_key))
     }
 
+    /// Implements [`Self::write`], given the `slot` of `key` in the table.
     fn write_at(&self, slot: Slot, key: &[u8], value: Option<&[u8]>, now: u64) -> Write {
         match self.entries.at(slot) {
             // Sharing the stored key saves an allocation for as long as the caller keeps the write.
@@ -405,13 +408,15 @@ impl LwwMap {
         self.apply_at(slot, write, room)
     }
 
+    /// Implements [`Self::apply`], given the `slot` of the write's key in the table.
     fn apply_at(&mut self, slot: Slot, write: Write, room: Room) -> Result<Applied, NoRoom> {
         let Write { key, version } = write;
         if version.time < self.expired_before {
             return Ok(Applied::Expired);
         }
 
-        // The index must share the stored allocation of a known key.
+        // If the key is known, continue with the stored copy, so that the table and the indexes share its
+        // bytes.
         let (stored_key, current) = self.entries.at(slot).unzip();
         let key = stored_key.cloned().unwrap_or(key);
         // Versions are ordered by time, and then by value.
@@ -433,6 +438,7 @@ impl LwwMap {
         self.check_room(&key, current, &version, room)?;
         let applied = Applied::by_storing(&version, current);
 
+        // Replace the old version with the new one: in the totals and the indexes, and then in the table.
         self.untrack(slot);
         self.track(&key, &version, rank);
         self.entries.set(slot, key, version);
@@ -484,6 +490,7 @@ impl LwwMap {
     /// Removes the entry at `slot`, if there is one, from the totals and the indexes. It stays in the table.
     fn untrack(&mut self, slot: Slot) {
         let Some((key, version)) = self.entries.at(slot) else { return };
+        // An evicting map returns the hash that it has stored in its index, which saves computing it again.
         let stored_hash = self.eviction.as_mut().and_then(|eviction| eviction.remove(key, version));
         let hash = stored_hash.unwrap_or_else(|| version.hash(key));
         self.totals.subtract(key, version, hash);
@@ -502,7 +509,7 @@ impl LwwMap {
         self.take(key);
     }
 
-    /// Removes an entry from the table, the totals and the indexes.
+    /// Removes an entry from the table. Then updates the totals and the indexes as [`Self::untrack`] does.
     fn take(&mut self, key: &[u8]) -> Option<Version> {
         let (key, version) = self.entries.remove(key)?;
         let stored_hash = self.eviction.as_mut().and_then(|eviction| eviction.remove(&key, &version));
@@ -516,6 +523,7 @@ impl LwwMap {
         Some(version)
     }
 
+    /// Builds or frees the cache of bucket sums, according to [`CACHE_SUMS_FROM`].
     fn update_cached_sums(&mut self) {
         if self.size() < CACHE_SUMS_FROM / 2 {
             self.totals.sums = Vec::new();
@@ -548,6 +556,7 @@ impl LwwMap {
     ///
     /// Calls `on_expired` for each dropped value. Never lowers [`expired_before`](Self::expired_before).
     pub fn expire_writes(&mut self, before: u64, mut on_expired: impl FnMut(Key)) {
+        // Only a map that indexes its values can tell this without a scan.
         let has_nothing_to_drop =
             self.indexes_values && self.oldest_indexed().is_none_or(|oldest| oldest >= before);
         if has_nothing_to_drop {
@@ -594,7 +603,8 @@ fn nth_before(times: impl Iterator<Item = u64>, before: u64, index: usize) -> Op
     times.take_while(|time| *time < before).nth(index)
 }
 
-/// Returns the bucket for `hash`. `bucket_count` must be a power of two, or zero if there are no buckets.
+/// Returns the bucket for `hash`. `bucket_count` must be a power of two, or zero if there are no buckets. In
+/// that case the result is not a valid index.
 fn bucket_of(hash: u64, bucket_count: usize) -> usize {
     hash as usize & bucket_count.wrapping_sub(1)
 }

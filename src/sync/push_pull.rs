@@ -89,17 +89,13 @@ fn encode_full_state(members: &Members, now: Instant) -> EncodedState {
     let mut bytes = Vec::with_capacity(ESTIMATED_RECORD_SIZE * members.members().len());
     let mut record_count = 0;
     let mut append = |member: &Member| {
-        let mut record = record_of(member);
-        if config.wire.checks_versions_of_the_dead() && member.state != MemberState::Alive {
-            // HashiCorp's memberlist uses these versions only for its compatibility check. Send this node's
-            // versions, so that a member that is not alive cannot fail that check.
-            record.alive.versions = local.versions;
-        }
+        let record = full_state_record(member, local, config.wire);
         config.wire.append_remembered(&record, &mut bytes);
         record_count += 1;
     };
 
     append(local);
+    // The encoding becomes stale as soon as one of its members must be omitted.
     let mut earliest_expiry = None;
     for member in members.members().iter().filter(|member| member.name() != local.name()) {
         if let Some(expiry) = included_until(member, config) {
@@ -113,10 +109,23 @@ fn encode_full_state(members: &Members, now: Instant) -> EncodedState {
         append(member);
     }
 
-    // In a large cluster, many concurrent exchanges each hold an encoded state.
+    // Free the spare capacity, because in a large cluster many concurrent exchanges each hold an encoded
+    // state.
     bytes.shrink_to_fit();
     let state = OwnBytes { header: header(local, record_count), members: bytes.into() };
     EncodedState { version: members.version(), until: earliest_expiry, bytes: state }
+}
+
+/// Returns the record of `member` as it appears in the full state.
+#[inline]
+fn full_state_record(member: &Member, local: &Member, wire: Wire) -> Remembered {
+    let mut record = record_of(member);
+    if wire.checks_versions_of_the_dead() && member.state != MemberState::Alive {
+        // HashiCorp's memberlist uses these versions only for its compatibility check. Send this node's
+        // versions, so that a member that is not alive cannot fail that check.
+        record.alive.versions = local.versions;
+    }
+    record
 }
 
 /// Checks that a peer's protocol versions are compatible with the local node's. The peer's state may list
@@ -132,7 +141,7 @@ pub fn admit(members: &Members, header: &StateHeader) -> Result<(), Refusal> {
     if is_compatible { Ok(()) } else { Err(Refusal::Version) }
 }
 
-/// Checks that the peer's address is within the allowed networks.
+/// Checks that the peer's address is within the allowed networks. The local node itself always passes.
 ///
 /// # Errors
 /// Returns [`Refusal::Address`] if the address is not allowed.

@@ -166,7 +166,8 @@ impl Reconnect {
 
     /// Returns the reconnection attempt to make now. `seeds` supplies the known seeds.
     ///
-    /// Returns `None` if no attempt is due yet. Also returns `None` if all members and seeds are present.
+    /// Returns `None` if no attempt is due yet, if all members and seeds are present, or if this node has
+    /// left. In a large cluster, this node also skips most attempts at random.
     pub fn on_time(
         &mut self,
         view: &View,
@@ -182,20 +183,15 @@ impl Reconnect {
             return None;
         }
 
-        // This is the number of members that satisfy `is_missing`.
-        let missing_members =
-            view.count(MemberState::Dead) - view.on_probation().len() - view.restored().len();
+        let missing_members = count_missing(view);
         let missing_seeds = seeds().missing(view, &mut self.at_seeds);
         let target_count = missing_members + missing_seeds.len();
         if target_count == 0 {
             return None;
         }
 
-        // Make an attempt with the probability `NODES_PER_TARGET * target_count / live_count`, so that about
-        // `NODES_PER_TARGET` of the live nodes try each target.
         let live_count = view.alive_count().max(1);
-        let is_selected = rng.random_range(0..live_count) < NODES_PER_TARGET.saturating_mul(target_count);
-        if !is_selected {
+        if !draw_participation(target_count, live_count, rng) {
             return None;
         }
 
@@ -203,7 +199,9 @@ impl Reconnect {
         let turn = self.attempts % ATTEMPT_CYCLE;
         let pause = self.push_pull_delay(live_count, rng);
 
-        if !missing_seeds.is_empty() && (missing_members == 0 || turn == SEED_TURN) {
+        // Seeds get one turn in each cycle, or every turn if no member is missing.
+        let is_seed_turn = turn == SEED_TURN || missing_members == 0;
+        if is_seed_turn && !missing_seeds.is_empty() {
             let addr = choose_seed(&missing_seeds, view, rng);
             return Some(ReconnectAttempt {
                 whom: ReconnectTarget::Seed,
@@ -278,6 +276,13 @@ impl Reconnect {
     }
 }
 
+/// Decides at random whether this node makes an attempt in the current interval. The probability is
+/// `NODES_PER_TARGET * target_count / live_count`, so that about `NODES_PER_TARGET` live nodes try each
+/// target.
+fn draw_participation(target_count: usize, live_count: usize, rng: &mut impl Rng) -> bool {
+    rng.random_range(0..live_count) < NODES_PER_TARGET.saturating_mul(target_count)
+}
+
 /// Picks one of `missing_seeds`, which must not be empty.
 ///
 /// Most attempts go to the seeds that were never members. Only a seed attempt can find them, whereas dead
@@ -302,6 +307,12 @@ fn is_missing(member: &Member, view: &View) -> bool {
     member.state == MemberState::Dead
         && !view.is_on_probation(member.name())
         && !view.restored().contains(member.name())
+}
+
+/// Returns the number of members that satisfy [`is_missing`], without a scan. Members on probation and
+/// restored members are all listed as dead.
+fn count_missing(view: &View) -> usize {
+    view.count(MemberState::Dead) - view.on_probation().len() - view.restored().len()
 }
 
 fn addr_if_missing(name: &Name, view: &View) -> Option<SocketAddr> {

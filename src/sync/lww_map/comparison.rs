@@ -64,7 +64,8 @@ impl LwwMap {
         }
 
         if self.indexes_values {
-            // The time is returned unchanged if few enough writes precede it.
+            // `limit_expiry` changes nothing here. It only counts the writes before `since`, and returns an
+            // earlier time if there are too many.
             self.limit_expiry(since, MAX_LEFT_OUT) == since
         } else {
             // Without an index, a comparison visits all entries.
@@ -159,7 +160,8 @@ impl LwwMap {
         max_size: usize,
     ) -> Page {
         let bucket_differs = self.compare_buckets(since, cutoffs, other);
-        if !bucket_differs.contains(&true) {
+        let has_differences = bucket_differs.contains(&true);
+        if !has_differences {
             return Page::default();
         }
 
@@ -190,6 +192,9 @@ impl LwwMap {
     }
 
     /// Collects one page of the writes that satisfy `is_wanted`, starting after the key `after`.
+    ///
+    /// The page ends before the entry that would make it too large, or [make the scan too long](SCAN_FACTOR).
+    /// The next page resumes after the last key that was scanned, whether or not that key was wanted.
     fn collect_page(
         &self,
         after: Option<&[u8]>,

@@ -230,6 +230,7 @@ impl Eviction {
 
     /// Returns `true` if a write is before the given `cutoffs`, which need not be this replica's own.
     pub(super) fn excludes(&self, cutoffs: &Cutoffs, version: &Version) -> bool {
+        // Zero cutoffs exclude nothing, so skip computing the rank.
         if *cutoffs == Cutoffs::default() {
             return false;
         }
@@ -297,10 +298,12 @@ impl Eviction {
         budget / divisor
     }
 
+    /// Returns `true` if the oldest protected entry is idle, and entries of about its age have been evicted.
     fn is_evicting_idle_entries(&self, now: u64) -> bool {
         let Some(oldest) = self.protected.oldest() else { return false };
         let is_idle = now.saturating_sub(oldest) >= IDLE_AGE;
-        // A cutoff just before the oldest entry shows that the map is over its capacity.
+        // Only eviction raises the cutoff. If it is close behind the oldest entry, the map is over its
+        // capacity.
         let is_over_capacity = oldest.saturating_sub(self.cutoffs.protected) < IDLE_AGE;
         is_idle && is_over_capacity
     }
@@ -313,10 +316,13 @@ impl Eviction {
         // The reserve always has room for one entry, however large.
         let exceeds_reserve = self.unprotected.memory > reserve && self.unprotected.by_time.len() > 1;
 
+        let has_droppable_expired = *earliest_expiry < now.saturating_sub(MIN_EXPIRED_RETENTION);
+
+        // Evict the oldest unprotected entry, or else an expired entry, or else the oldest protected entry.
         let cutoffs = if exceeds_reserve || self.protected.by_time.is_empty() {
             let oldest = self.unprotected.oldest()?;
             Cutoffs { unprotected: oldest.checked_add(1)?, ..Cutoffs::default() }
-        } else if *earliest_expiry < now.saturating_sub(MIN_EXPIRED_RETENTION) {
+        } else if has_droppable_expired {
             Cutoffs { expired: earliest_expiry + 1, ..Cutoffs::default() }
         } else {
             // This raises both classes' cutoffs, because the unprotected cutoff is never the lower one.
@@ -324,6 +330,19 @@ impl Eviction {
             Cutoffs::written_before(oldest.checked_add(1)?)
         };
         Some(self.cutoffs.max(cutoffs))
+    }
+
+    /// Resets the cutoffs if the clock was set back, so that other replicas can restore what expired too
+    /// early.
+    fn reset_if_clock_went_back(&mut self, now: u64) {
+        if self.cutoffs.expired > now {
+            self.cutoffs = Cutoffs::default();
+            self.last_local_write = 0;
+        }
+    }
+
+    fn has_expired_before(&self, time: u64) -> bool {
+        self.by_expiry.first().is_some_and(|(expires, _)| *expires < time)
     }
 
     /// Returns the cutoffs that drop the entries that expired before `before`, but little more than
@@ -386,17 +405,11 @@ impl LwwMap {
     pub fn evict(&mut self, budget: usize, now: u64, mut on_dropped: impl FnMut(Key)) {
         let is_within_budget = self.memory() <= budget;
         let Some(eviction) = &mut self.eviction else { return };
-        if eviction.cutoffs.expired > now {
-            // The clock was set back, and other replicas can restore what has expired too early.
-            eviction.cutoffs = Cutoffs::default();
-            eviction.last_local_write = 0;
-        }
+        eviction.reset_if_clock_went_back(now);
 
         let expired_before = now.saturating_sub(EXPIRED_RETENTION);
-        if is_within_budget
-            && eviction.by_expiry.first().is_none_or(|(expires, _)| *expires >= expired_before)
-        {
-            // There is nothing to drop.
+        if is_within_budget && !eviction.has_expired_before(expired_before) {
+            // There is nothing to drop, but the cutoff still advances, to reject expired writes that arrive.
             eviction.cutoffs.expired = eviction.cutoffs.expired.max(expired_before);
             return;
         }
@@ -404,6 +417,7 @@ impl LwwMap {
         let cutoffs = eviction.expiry_cutoffs(expired_before);
         self.raise_cutoffs(cutoffs, now, &mut on_dropped);
 
+        // Each step evicts the least valuable entry that remains.
         while self.memory() > budget
             && let Some(eviction) = &self.eviction
             && let Some(cutoffs) = eviction.next_cutoffs(budget, now)
@@ -427,6 +441,7 @@ impl LwwMap {
                 continue;
             }
 
+            // An item is lost only if it has not expired, and its other entry does not hold it either.
             if let Some(rank) = policy.live_rank(&version, now)
                 && !self.has_live_twin(policy, &key, now)
             {
@@ -451,6 +466,7 @@ impl LwwMap {
 
     /// Iterates once over each entry of an evicting map that is before `cutoffs`, with its key and its hash.
     pub(super) fn before_cutoffs(&self, cutoffs: Cutoffs) -> impl Iterator<Item = (&EcoBytes, u64)> {
+        // The `Option` serves as an iterator, so that any other map yields nothing.
         self.eviction.iter().flat_map(move |eviction| {
             let unprotected = eviction.unprotected.written_before(cutoffs.unprotected);
             let protected = eviction.protected.written_before(cutoffs.protected);

@@ -83,6 +83,8 @@ impl Table {
 
     fn leaf_index_of(&self, key: &[u8]) -> usize {
         let prefixed_key = (prefix(key), key);
+        // The leaf's index is the number of separators up to the key. Comparing the pairs gives the order of
+        // the keys, but reads a separator's bytes only if the prefixes are equal.
         self.separators.partition_point(|(prefix, separator)| (*prefix, separator.as_ref()) <= prefixed_key)
     }
 
@@ -99,6 +101,7 @@ impl Table {
     /// Stores `version` for `key`. `slot` must be the result of calling `find` with that key. If the key
     /// already exists, its stored allocation is reused.
     pub(super) fn set(&mut self, slot: Slot, key: EcoBytes, version: Version) {
+        // An empty table has no leaf yet, although `find` returns a slot in leaf 0.
         if self.leaves.is_empty() {
             self.leaves = vec![Leaf::default()];
         }
@@ -206,10 +209,12 @@ impl Leaf {
         entries.map(|(entry_index, (key, _))| SortKey { prefix: prefix(key), key, entry_index }).collect()
     }
 
-    /// Splits this leaf by moving the upper half of its entries, in key order, to a new leaf.
+    /// Splits this leaf by moving the upper half of its entries, in key order, to a new leaf. Returns the new
+    /// leaf's smallest key, and that leaf.
     fn split(&mut self) -> (Separator, Self) {
         let mut sort_keys = self.sort_keys();
         let middle = sort_keys.len() / 2;
+        // This places the median at `middle` and all greater keys after it, without a full sort.
         sort_keys.select_nth_unstable(middle);
         let mut upper_indices: Vec<_> =
             sort_keys[middle..].iter().map(|sort_key| sort_key.entry_index).collect();

@@ -67,7 +67,8 @@ pub enum Replay {
     OtherBase,
 }
 
-/// Appends the writes of `journal` to `base`, whose encoding has the given checksum.
+/// Appends the writes of `journal` to `base`, whose encoding has the given checksum. The other fields of
+/// `base` are replaced by those of the last changes record.
 ///
 /// # Errors
 /// Returns a [`MapFileError`] if the bytes are not a journal, have a later format version, or have a damaged
@@ -84,9 +85,10 @@ pub fn replay(base: &mut MapFile, checksum: u32, journal: &[u8]) -> Result<Repla
         unread = rest;
     }
 
-    // `unread` is now empty, or starts with a damaged record. A power failure explains that only for the last
-    // record, and never for the first base record, which is written atomically.
-    if base_checksums.is_empty() || has_intact_changes(unread) {
+    // `unread` is now empty, or starts with a damaged record. A power failure can damage only the last
+    // record. It cannot damage the first base record, which is written atomically.
+    let is_first_record_damaged = base_checksums.is_empty();
+    if is_first_record_damaged || has_intact_changes(unread) {
         return Err(MapFileError::DamagedJournal);
     }
     if !base_checksums.contains(&checksum) {

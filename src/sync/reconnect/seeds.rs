@@ -35,7 +35,8 @@ impl Seeds {
         self.note_as(addr, SeedIdentity::Anybody);
     }
 
-    /// Adds an address with the given identity as the most recent seed.
+    /// Adds an address with the given identity as the most recent seed. If the address is already a seed, it
+    /// keeps whichever identity [takes precedence](SeedIdentity).
     pub fn note_as(&mut self, addr: SocketAddr, mut identity: SeedIdentity) {
         let Self(seeds) = self;
         let addr = canonical(addr);
@@ -91,7 +92,7 @@ impl Seeds {
     ///   table.
     ///
     /// `cached_members` holds the members that were previously found at seed addresses. Checking them first
-    /// usually avoids a scan of the member table.
+    /// usually avoids a scan of the member table. This method also updates that cache.
     pub(super) fn missing(&self, view: &View, cached_members: &mut Vec<Name>) -> Vec<SocketAddr> {
         let Self(seeds) = self;
         let mut missing: Vec<_> = seeds
