@@ -93,6 +93,7 @@ impl ReceiveLane {
             self.remembered_from = unsettled.next;
             self.refused.clear();
         }
+        // The response to the handshake also serves as an acknowledgement.
         self.acked = self.next;
 
         // The sender has settled all messages before its range.
@@ -134,6 +135,8 @@ impl LinkReceiver {
     /// [`StaleConnection::Gap`] if the handshake message `hello` has invalid sequence numbers. That includes
     /// a `hello` that reports fewer sent messages than this receiver has received.
     pub fn begin(&mut self, hello: &Hello) -> Result<Vec<ReceivedRange>, StaleConnection> {
+        // Links, and the connections within a link, have increasing serial numbers. A newer link starts
+        // without connections.
         let previous_connection = match hello.link.cmp(&self.link) {
             Ordering::Less => return Err(StaleConnection::Replaced),
             Ordering::Equal => self.connections[hello.carrier as usize],
@@ -145,6 +148,7 @@ impl LinkReceiver {
         if !is_well_formed(hello) {
             return Err(StaleConnection::Gap);
         }
+        // The lanes' records describe this hello's messages only if it continues an earlier connection.
         if previous_connection.is_some() && self.has_received_more_than_sent(hello) {
             return Err(StaleConnection::Gap);
         }
@@ -205,6 +209,7 @@ impl LinkReceiver {
         let record = &mut self.lanes[lane as usize];
         if receipt != Receipt::Taken {
             if record.refused.len() == MAX_REFUSED {
+                // Forget the oldest rejection. The outcomes up to that message can no longer be reported.
                 let evicted = record.refused.pop_front();
                 record.remembered_from = evicted.map_or(0, |(number, _)| number + 1);
             }

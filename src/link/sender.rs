@@ -42,7 +42,12 @@ pub enum DeliveryOutcome {
 }
 
 /// The send queue of one lane (priority class). Messages that were sent but not yet acknowledged come first,
-/// followed by unsent messages.
+/// followed by unsent messages:
+///
+/// ```text
+/// waiting: | sent on this connection | sent on an earlier one, to resend | never sent |
+///          0                 sent_on_connection                        sent
+/// ```
 #[derive(Debug)]
 struct SendLane<T> {
     /// Each message with its size in bytes.
@@ -148,9 +153,10 @@ impl<T> LinkSender<T> {
         let max_messages = with_headroom(self.max);
         let max_bytes = with_headroom(self.max_bytes);
 
-        // An empty buffer accepts an oversized message. That message must not keep out those that add no
-        // bytes.
-        let size_fits = self.bytes + bytes <= max_bytes || self.count == 0 || bytes == 0;
+        // An empty buffer accepts an oversized message. The buffer then exceeds `max_bytes`, but must still
+        // accept messages that add no bytes.
+        let is_exempt_from_size_limit = self.count == 0 || bytes == 0;
+        let size_fits = self.bytes + bytes <= max_bytes || is_exempt_from_size_limit;
         self.count < max_messages && size_fits
     }
 
@@ -222,6 +228,7 @@ impl<T> LinkSender<T> {
         let queue = &mut self.lanes[lane as usize];
         let index = queue.sent_on_connection;
         queue.sent_on_connection += 1;
+        // A message that is being resent is already counted in `sent`.
         queue.sent = queue.sent.max(queue.sent_on_connection);
 
         let number = queue.first + index as u64;
@@ -233,7 +240,8 @@ impl<T> LinkSender<T> {
     /// `next`.
     pub fn in_flight(&self, lane: Lane, next: u64) -> usize {
         let queue = &self.lanes[lane as usize];
-        next.saturating_sub(queue.first).min(queue.sent as u64) as usize
+        let count_below_next = next.saturating_sub(queue.first);
+        count_below_next.min(queue.sent as u64) as usize
     }
 
     /// Handles an acknowledgement of all messages on `lane` with sequence numbers below `next`.
@@ -325,6 +333,7 @@ impl<T> LinkSender<T> {
         for (lane, received) in carrier.lanes().iter().zip(received_ranges) {
             match received.next {
                 Some(next) => self.settle_received(*lane, next, &received.refused, &mut report),
+                // The receiver has no record of these messages.
                 None => self.settle_in_doubt(*lane, &mut report),
             }
             // The new connection starts again with the first message that is still buffered.
@@ -349,7 +358,8 @@ impl<T> LinkSender<T> {
         }
     }
 
-    /// Removes the unsent messages for which `should_remove` returns `true`, and passes them to `report`.
+    /// Removes the unsent messages, including paused ones, for which `should_remove` returns `true`, and
+    /// passes them to `report`. `should_remove` may be called twice for a message.
     pub fn take_back(
         &mut self,
         mut should_remove: impl FnMut(Lane, &T) -> bool,
@@ -388,6 +398,7 @@ impl<T> LinkSender<T> {
     pub fn end(&mut self, mut report: impl FnMut(Lane, T, DeliveryOutcome)) {
         for (lane, queue) in Lane::ALL.into_iter().zip(&mut self.lanes) {
             let sent_count = queue.sent;
+            // Only the sent messages have used up sequence numbers.
             queue.first += sent_count as u64;
             queue.sent = 0;
             queue.sent_on_connection = 0;
