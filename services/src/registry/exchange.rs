@@ -333,7 +333,7 @@ impl Exchange {
             return;
         }
 
-        // Each attempt asks another peer.
+        // The peer varies by tick, so that one unresponsive peer cannot prevent the catch-up.
         let peer = &peers[self.ticks as usize % peers.len()];
         self.is_catching_up = true;
         self.pull(Some(peer), ctx);

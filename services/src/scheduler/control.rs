@@ -138,7 +138,7 @@ impl JobControl {
         let Some(queue) = self.queue_if_owner() else { return Reply::NotOwner };
         let (reply, mut response) = oneshot::channel();
         if queue.try_send(QueuedCommand { command, reply }).is_err() {
-            // The job's thread is not taking commands, so waiting for it would be pointless.
+            // The queue is full, or has just been closed.
             return Reply::TimedOut;
         }
 

@@ -265,7 +265,7 @@ fn retry_or_skip(record: &Record, latest: Occurrence, next: Millis, policy: Poli
         return Step::WaitUntil(retry_at);
     }
 
-    // Here, the backoff counts as part of the delay.
+    // Unlike in `is_too_old_after_downtime`, the backoff counts towards the downtime here.
     let spans_downtime = latest.spans_downtime || times.is_downtime(latest.ended);
     Step::Run(Attempt { occurrence, deadline: has_failed.then_some(next), spans_downtime })
 }
@@ -350,7 +350,7 @@ fn reason_for_miss(record: &Record, schedule: &Schedule, next: Millis, times: Ti
     }
 
     // The time during which an earlier occurrence or a manual run was in progress or being handed off is not downtime.
-    // That does not hold for an occurrence that has failed or was delayed by downtime. Zero stands for no such time.
+    // An occurrence that has failed or was delayed by downtime is an exception, and leaves `busy_until` at zero.
     let busy_until = match record.latest {
         Some(latest) if latest.failures == 0 && !latest.spans_downtime => latest.ended,
         _ => 0,

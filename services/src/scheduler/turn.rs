@@ -361,8 +361,8 @@ impl<'j> Turn<'j> {
         }
     }
 
-    /// Saves the job's record with this turn's fencing token, and retries while the store fails. Returns `false` if
-    /// another replica has written the record since `version` was read. The turn then loads the record again.
+    /// Saves the job's record with this turn's fencing token, and retries while the store fails. With a lease store,
+    /// returns `false` if another replica has written the record since `version` was read.
     async fn save(&self, version: Version, record: &mut Record) -> bool {
         record.token = self.token;
         let mut backoff = STORE_BACKOFF;

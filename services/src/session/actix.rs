@@ -156,8 +156,8 @@ impl<'s> Adapter<'s> {
             return Ok(key);
         }
 
-        // The session has expired or ended since its load. An expired session is recreated under a new key. That key
-        // keeps the ID, so that a revocation that has not arrived yet applies to it too.
+        // The session is no longer valid. Unless it may have ended, it is recreated under a new key. That key keeps
+        // the ID, so that a revocation that has not arrived yet applies to it too.
         let old_session = prefix.session(&key);
         let (new_key, new_session) = prefix.issue_key(&sessions.random);
         let base = self.calls.base(old_session.key).or_else(|| sessions.record(old_session.key));
@@ -195,11 +195,11 @@ impl<'s> Adapter<'s> {
                 self.calls.with_request(|request| request.cookie.deleted_prefix = Some(prefix));
                 self.calls.delete(&key).await
             }
-            // Only the middleware's next call will show that.
+            // Only the middleware's next call shows whether this is a renewal.
             Caller::PlainMiddleware { pending_deletion, .. } => {
                 pending_deletion.delete(prefix.session(key), prefix).await
             }
-            // Nothing will show that, so the deletion counts as a logout.
+            // A renewal cannot be recognized, so the deletion counts as a logout.
             Caller::CompleteLayer { .. } | Caller::Unknown => {
                 let sessions = self.calls.sessions;
                 let result = sessions.end(&prefix.session(key), Ending::Logout).await;

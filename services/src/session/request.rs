@@ -344,7 +344,7 @@ impl Request {
             }
             (_, Intent::Keep) if self.has_replaced_key() => Plan::Discard,
 
-            // A client that had a cookie, or that logs in, is not a crawler whose session is evicted first.
+            // The new session is not among the first to be evicted if it replaces a missing session, or is a login.
             (Some(Status::Missing(_)), _) | (_, Intent::Renew) => Plan::Create(Origin::KnownClient),
             _ => Plan::Create(Origin::FirstVisit),
         }
@@ -445,7 +445,6 @@ impl Request {
             Some(Status::Valid(session)) => has_valid_key || !self.sessions.has_ended(&session),
             Some(Status::Missing(_)) => has_valid_key,
             Some(Status::Replaced) => has_valid_key || self.intent == Intent::LogOut,
-            // Overwriting such a cookie is safe whenever removing it is.
             Some(Status::Invalid(_) | Status::Expired(_)) | None => self.may_remove_cookie(),
         }
     }

@@ -316,8 +316,8 @@ impl Index {
         self.revision = self.revision.max(revision);
     }
 
-    /// Arranges that the `spared` login is exempt from a `rule` that has just been added. That exemption also covers the
-    /// `replaced` version of the rule, so it is granted only to a login that is entitled to both.
+    /// Arranges that the `spared` login is exempt from a `rule` that has just been added. That exemption also covers
+    /// the `replaced` version of the rule, so it is granted only if that version would not end the login either.
     fn spare(
         &mut self,
         spared: Spared<'_>,

@@ -176,7 +176,7 @@ impl Sessions {
     pub(super) async fn find(&self, key: Hash) -> Result<Option<Stored>, SessionError> {
         let mut stored = self.stored(key);
 
-        // Unprotected sessions, whose cookie has never come back, count too, because this may be that cookie.
+        // The session may be unprotected, because its cookie may be coming back for the first time.
         let protected_only = false;
         if stored.is_none() && self.local_copy.may_lack_entries(protected_only) {
             let entry_keys = SLOTS.map(|slot| entry_key(key, slot).to_vec());

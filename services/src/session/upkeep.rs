@@ -342,7 +342,7 @@ impl Upkeep {
     }
 
     /// Fetches the sessions that this replica has missed. Returns true if all peers have responded. Once that has
-    /// failed for [`CATCH_UP_TIMEOUT`], one peer is enough, so that a silent peer cannot prevent all evictions.
+    /// failed for [`CATCH_UP_TIMEOUT`], one peer is enough, so that an unresponsive peer cannot prevent all evictions.
     async fn catch_up(&mut self) -> bool {
         let report = self.sessions.local_copy.refresh(self.sessions.options.timeout).await;
         // A peer that is starting may have loaded its revocations, but not yet its sessions.

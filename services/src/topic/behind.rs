@@ -204,7 +204,7 @@ impl CatchUpTask {
             catch_up.next_number = Some(next_number);
         }
 
-        // After an incomplete batch, the task ends, and the next tick starts another.
+        // If a message or the notice could not be queued, this task ends, and the next tick starts another task.
         if queued.is_ok() { notice } else { None }
     }
 }

@@ -238,7 +238,7 @@ impl<M: Send + Sync + 'static> FanOut<M> {
         group.active_count -= 1;
         group.ended_count += 1;
 
-        // An idle subscriber is removed here if that is cheap. A delivery task discards any other ended subscription.
+        // An idle subscriber is removed here if that is cheap. Otherwise, a delivery task discards it.
         if group.idle.len() <= MAX_SEARCHED {
             group.idle.retain(|other| other.id != subscriber.id);
         } else if group.ended_count > group.active_count {

@@ -317,7 +317,7 @@ impl Publisher {
         let destination = &mut state.destinations[index];
         destination.is_present = false;
         if let Some(catch_up) = &mut destination.catch_up {
-            // This tells the waiting `publish` calls that the node is gone.
+            // Dropping the senders makes the waiting `publish` calls report the node as gone.
             catch_up.held_back.clear();
         }
     }
@@ -437,7 +437,7 @@ impl Publisher {
         error: &SendError,
     ) {
         // A leaving node may already have assured the hub's node that all messages were delivered, and must revoke
-        // that. If a loss is known already, the assurance was either never sent or has been revoked.
+        // that assurance.
         if *error == SendError::Leaving
             && !destination.may_have_lost
             && let Some(peer) = node.peer(&destination.node).filter(has_version_5)

@@ -236,8 +236,8 @@ impl LinkObserver for Observer {
         let Some(incomplete) = incomplete_peers(topics, &common, unfinished) else { return };
 
         for peer in &node.peers() {
-            // Older releases have no handler for `Finished`.
             let has_all_messages = || incomplete.binary_search(peer.id()).is_err();
+            // Older releases have no handler for `Finished`.
             if has_version_5(peer) && has_all_messages() {
                 // A hub's number is the version of the registry change that created it.
                 let last_hub = inner.read().registry.version(peer.id());

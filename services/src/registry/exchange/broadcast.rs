@@ -52,7 +52,7 @@ fn broadcast_page(inner: &Inner) -> bool {
 
     // If the changes have been evicted from the log, the broadcast is empty and carries only the next version.
     let (first, changes) = state.registry.local_changes(&state.id, state.first_unsent_version);
-    // A mere announcement does not count, because `announce_if_missed` looks for missed changes.
+    // Only a broadcast of new changes is recorded, because `announce_if_missed` looks for missed changes.
     if state.has_unsent_changes() {
         state.last_broadcast = Some(now());
     }

@@ -114,7 +114,7 @@ impl Registry {
         events: &mut Vec<Event>,
     ) -> bool {
         let max_non_member_bytes = self.max_bytes / NON_MEMBER_DIVISOR;
-        // Without room for a copy, a pull would be pointless too.
+        // If no copy can be created, `true` prevents a pull, whose response could not be stored either.
         let Some(copy) = self.get_or_create_copy(node) else { return true };
         let last = first.saturating_add(changes.len() as u64).saturating_sub(1);
         copy.announced_version = copy.announced_version.max(last);

@@ -55,8 +55,8 @@ struct Call {
 }
 
 impl Turn<'_> {
-    /// Runs the job for an occurrence of its schedule. No run starts if another replica has written the record since
-    /// `version` was read.
+    /// Runs the job for an occurrence of its schedule. With a lease store, no run starts if another replica has
+    /// written the record since `version` was read.
     pub(super) async fn run_occurrence(
         &self,
         version: Version,

@@ -270,9 +270,9 @@ impl<'s> Adapter<'s> {
     /// Handles a save for an ID without a valid session. The state gets a new ID if it replaces a missing
     /// session, or follows a password change. Otherwise, it is discarded.
     async fn save_invalid(&self, mut id: SessionId, state: State, ttl: Duration) -> Result<(), SessionError> {
-        // After `clear`, the framework saves a session without loading it, or without its note. The decisions below need
-        // the status of the cookie's session, so it is loaded now. Under the complete layer, a call from the application
-        // itself does not concern the cookie.
+        // After `clear`, the framework saves a session without loading it, or without its note. The decisions below
+        // need the status of the cookie's session, so it is loaded now. Under the complete layer, a call from the
+        // application itself does not concern the cookie.
         let needs_load = self.calls.request_satisfies(|request| {
             let may_be_for_cookie = self.is_complete_layer() || !request.has_complete_layer;
             request.status.is_none() && may_be_for_cookie
