@@ -99,8 +99,8 @@ pub(crate) async fn run_dedicated_thread(
     }
 }
 
-/// Starts a node on the current thread. The helpers that borrow `plan` mutably move their parts out of it, so each part
-/// is available only once.
+/// Starts a node on the current thread. Several helpers move values out of `plan`, so later steps cannot read those
+/// values.
 pub(crate) async fn start(
     mut plan: StartPlan,
     advertised: Advertised,

@@ -234,7 +234,7 @@ impl HandleNode {
 
         let keyed_states = lost - lost_before + held;
         let has_losses = keyed_states > 0 || !lost_maps.is_empty();
-        // A replica that stops without ever having had a peer logs all of its losses in this one line.
+        // `stops_alone` is set only for a replica that has no seeds, and has never had a peer.
         if self.core.waits.stops_alone.load(Relaxed) && has_losses {
             tracing::warn!(%node, keyed_states, shared_values = ?lost_maps, "state without a file ends with the only replica");
         }

@@ -44,8 +44,6 @@ impl Phase {
 }
 
 /// The replica's current phase, and the details of its startup and shutdown.
-///
-/// The startup is tracked separately from `phase`, because it can make progress while a leave hides it.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Life {
     pub(crate) phase: Phase,

@@ -129,8 +129,8 @@ pub fn eligibility(cluster: &Cluster) -> Eligibility {
 pub fn peek_eligibility(cluster: &Cluster) -> Eligibility {
     let life = *cluster.node().life.borrow();
 
-    // `Stopping` ranks above `Joining` and `Starting`, so it is checked after them. A replica that was never ready must
-    // not become more eligible when its shutdown begins.
+    // `Stopping` is a better place for work than `Joining` and `Starting`, so it is checked after them. A replica that
+    // was never ready must not become more eligible when its shutdown begins.
     if !cluster.join_state().is_ready() {
         Eligibility::Joining
     } else if cluster.node().checks.are_blocking_work() {

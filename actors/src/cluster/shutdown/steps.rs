@@ -45,7 +45,7 @@ impl GracefulShutdown {
         &self,
         server: impl Future<Output = io::Result<()>>,
     ) -> Result<LeaveReport, ShutdownError> {
-        // If the server stops the actix system, `serve` stores a guard here that defers the stop until it is dropped.
+        // An actix-web server may stop the actix system. This guard defers that stop until the node has left.
         let mut system_stop = None;
         let server_result = self.serve(pin!(server), &mut system_stop).await;
 
@@ -101,7 +101,7 @@ impl GracefulShutdown {
     /// Drives the server future during the drain delay, and then until the server stops. Returns the server's
     /// result, or `None` if the server's open requests did not finish in time.
     ///
-    /// If the server would stop the actix system, sets `system_stop` to a guard that the caller keeps during the leave.
+    /// Before it stops an actix-web server, sets `system_stop` to a guard that the caller keeps during the leave.
     async fn serve<S: Future<Output = io::Result<()>>>(
         &self,
         mut server: Pin<&mut S>,

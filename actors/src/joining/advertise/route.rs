@@ -191,7 +191,6 @@ pub(crate) async fn settle(node: &JoiningNode, route: Option<Route>) {
 /// Warns once if the node listens only on IPv4, but has joined `seed` over IPv6 and no seed over IPv4.
 pub(crate) async fn warn_of_ipv6_seed(node: &JoiningNode, seed: SocketAddr) {
     let Some((address, mut state)) = lock_unsettled(node).await else { return };
-    // The address is still unsettled only if no push/pull over IPv4 has settled it.
     let has_version_mismatch =
         address.bind.is_ipv4() && address.route_source(seed.ip()).is_some_and(|source| source.is_ipv6());
     if has_version_mismatch && !state.has_warned_of_ipv6 {

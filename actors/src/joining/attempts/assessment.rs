@@ -41,7 +41,7 @@ impl AttemptsState {
             Decision::Found(Basis::RejoinFile) | Decision::Searching | Decision::GaveUp => {
                 self.health_of_search(core)
             }
-            // The node is the first of its cluster.
+            // The node has never joined a peer, and is a cluster of its own.
             Decision::Found(_) => JoinHealth::Healthy,
             Decision::Refused => self.health_of_refused_node(view),
         }

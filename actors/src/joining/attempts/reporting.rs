@@ -177,7 +177,6 @@ impl Attempts {
             return;
         }
 
-        // Other parts of the node need to know whether it was ever ready.
         if join_state.is_ready() {
             core.is_established.store(true, Relaxed);
         }

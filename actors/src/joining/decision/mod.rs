@@ -190,8 +190,9 @@ fn evaluate(knowledge: &Knowledge) -> Option<Decision> {
         return Some(Decision::Found(claim.basis));
     }
 
-    // The search ends after its period, except that a seed that hangs up may belong to the running cluster. A node that
-    // was a member before its restart then counts as having found the cluster, and any other node gives up.
+    // The search lasts for `SEARCH_PERIOD`, and beyond that while a seed hangs up, because that seed may belong to the
+    // running cluster. Afterwards, a node with members in its rejoin file counts as having found the cluster. Any other
+    // node gives up.
     if knowledge.searched_for < SEARCH_PERIOD || knowledge.has_contact(Contact::HangsUp) {
         Some(Decision::Searching)
     } else if knowledge.former_members.is_empty() {

@@ -3,7 +3,7 @@
 //! One such round is a *search*. [`SearchPace`] sets the pauses between the searches. In addition, the task reconnects
 //! quickly to seeds that have left or failed, whenever its [`SeedWatch`] requests that.
 //!
-//! The searches continue for as long as the node runs. The node itself counts as *searching* only until it has
+//! The searches usually continue after the node has joined. The node itself counts as *searching* only until it has
 //! [found its cluster](crate::joining::decision).
 
 use std::cell::Cell;
@@ -193,7 +193,7 @@ async fn pause_between_searches(
     let progress = Progress::of(&views.see());
     let is_searching_with_peers = progress == Progress::Joined && node.attempts.is_searching();
 
-    // `Progress::Refused` selects the short pauses. They apply to any node that has not reached the real cluster.
+    // Such a node gets the short pauses of `Progress::Refused`, and so does a node whose name is taken.
     let needs_short_pause = is_searching_with_peers || (is_name_taken && progress != Progress::Left);
     let progress_for_pace = if needs_short_pause { Progress::Refused } else { progress };
     let next_pause = pace.pause(progress_for_pace);
@@ -280,7 +280,7 @@ async fn reconnect_quickly(
     requester: JoinRequester,
     rng: Xoshiro256PlusPlus,
 ) {
-    // A zero interval turns off all searches after the node has joined.
+    // A zero `discover_interval` also turns off the quick reconnects, even if the source has its own interval.
     if node.core.config.discover_interval.is_zero() {
         return;
     }

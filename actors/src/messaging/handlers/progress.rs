@@ -38,7 +38,7 @@ impl HandlerProgress {
         add(&actor.finished, finished);
         add(&actor.taken, taken);
 
-        // Of all messages that have been taken for the actor, any but this handler's unfinished ones may be ahead.
+        // Every other message that has been taken for the actor may be ahead of this handler's unfinished messages.
         let max_actor_progress = actor.taken.load(Relaxed) - unfinished as u64;
         self.max_actor_progress.store(max_actor_progress, Relaxed);
     }

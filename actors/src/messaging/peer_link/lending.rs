@@ -128,7 +128,7 @@ struct Lender<'a, E> {
 }
 
 impl<E: LinkEnd + Send + 'static> Lender<'_, E> {
-    /// Polls the connection unless it is lent, and then offers it to its main user, if it has one.
+    /// Polls the connection unless it is lent. Then offers it to the thread that uses it most, if there is one.
     fn poll(&mut self, cx: &mut Context<'_>, on_node: &impl Fn(&mut E)) -> Poll<Result<(), StreamError>> {
         // Wait while the borrower uses the connection, and then take it back.
         let mut loan = ready!(poll_return(&self.loan, &mut self.check_timer, cx));
@@ -256,8 +256,8 @@ struct Borrower<E> {
 impl<E: LinkEnd> Borrower<E> {
     /// Polls the connection, and records the new state of the loan. Returns `Ready` when the loan is over.
     ///
-    /// The loan is returned with a result, given up because of a backlog, continued, or accepted. The lender is woken
-    /// unless the loan merely continues.
+    /// The first poll accepts the offer. The loan ends when the connection has a result, or when this thread has a
+    /// backlog. The lender is woken when the loan begins or ends.
     fn poll(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut loan = lock(&self.loan);
         let Loan { connection: Some(connection), place, offer_id } = &mut *loan else {

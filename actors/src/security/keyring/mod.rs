@@ -480,7 +480,7 @@ impl Credentials {
 
         // This fails if a rotation to another key or label is in progress.
         self.rotations().begin(command, now())?;
-        // After a failure, the rotation stays in progress until it is retried or times out.
+        // A failure does not end the rotation, which stays in progress until it completes or times out.
         self.execute(command).await?;
         self.rotations().applied(command);
         Ok(())

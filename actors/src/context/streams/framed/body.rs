@@ -4,7 +4,8 @@
 //! A body travels either as it is, or as a series of separately compressed *blocks*. A flag in the frame's length
 //! prefix says which.
 //!
-//! Each reservation comes from two budgets: first that of the peer's address, and then the one that all streams share.
+//! Memory is reserved first from the budget of the peer's address, if the stream has such a budget, and then from the
+//! budget that all streams share. Small frames need no reservation.
 //! A stream keeps its reservations until it reads the next frame, or calls [`FramedStream::release_memory`].
 
 use std::io;
