@@ -30,13 +30,14 @@ const STORED: u32 = 1 << 31;
 /// Compression is used only if it saves more than the original size divided by this number.
 const MIN_SAVING_DIVISOR: usize = 16;
 
-/// Maximum size of a block on the wire, in bytes. This exceeds LZ4's worst-case output for [`BLOCK`] bytes.
+/// Maximum size of a block on the wire, in bytes.
 const MAX_PACKED: usize = BLOCK + BLOCK / 128 + 64;
 
 /// Compresses `body` and appends the result to `out`. Returns `true` on success.
 ///
-/// If compression does not save more than a sixteenth of the size, leaves `out` unchanged and returns
-/// `false`.
+/// If compression does not save more than a sixteenth of the size, leaves `out` unchanged and returns `false`. The
+/// same applies if `body` is shorter than [`WORTHWHILE`] or longer than 65,535 bytes, or if the compression ratio
+/// would exceed [`MAX_RATIO`].
 pub fn pack(body: &[u8], out: &mut Vec<u8>) -> bool {
     let Ok(len) = u16::try_from(body.len()) else { return false };
     if body.len() < WORTHWHILE {

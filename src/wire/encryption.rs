@@ -288,8 +288,8 @@ impl Encryption {
     /// header and the tag.
     ///
     /// `is_addressed` is whether the packet was encrypted for one receiver. The encryption header starts at
-    /// offset `header_len`. `list_members` enumerates the instance IDs of the members. It is called only when
-    /// replay windows must be evicted, because the windows of members are kept.
+    /// offset `header_len`. `list_members` enumerates the instance IDs of the members, whose replay windows are never
+    /// evicted. It is called only when a new sender arrives and the number of windows has reached its limit.
     ///
     /// # Errors
     /// Returns [`WireError::Sealed`] if the packet's key is not installed, and [`WireError::Seal`] if

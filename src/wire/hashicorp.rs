@@ -115,7 +115,7 @@ fn decode_tags(mut rest: &[u8]) -> Result<Tags, WireError> {
 /// because it borrows from temporary buffers.
 fn with_member_record(alive: &Alive, write: impl FnOnce(MemberRecord<'_>)) {
     let (octets, octet_count) = ip_octets(alive.addr);
-    // Existing metadata is sent unchanged, for the reason that `decode_alive` gives.
+    // Existing metadata is sent unchanged, because a member compares it byte by byte with its own metadata.
     let encoded_tags;
     let meta = if alive.meta.is_empty() {
         encoded_tags = tags_as_meta(&alive.tags.unpack());

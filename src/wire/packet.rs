@@ -6,8 +6,7 @@
 //! encrypt and authenticate. An *instance ID* is a random number that distinguishes the restarts of a node.
 //! See [`header`] for the layout of a packet.
 //!
-//! With the HashiCorp format, [`PacketCodec`] passes packets on to a [`HashiCorpCodec`]. The rest of each such
-//! method handles the native format.
+//! [`PacketCodec`] implements the native format itself, and delegates the HashiCorp format to a [`HashiCorpCodec`].
 
 use self::header::{ADDRESSED, CHECKSUM, COMPRESSED, CRC, Envelope, PacketHeader, SEALED, strip_checksum};
 use super::encryption::{Encryption, Opening, PacketOrigin, SEAL_HEAD, TAG};
@@ -141,7 +140,7 @@ impl PacketCodec {
         let reserved_label_len = labels.longest().max(SPARE_LABEL);
         let body_overhead = match &hashicorp {
             Some(hashicorp) => hashicorp.overhead(),
-            // An encrypted packet has no checksum, and its overhead is the larger one.
+            // A packet has either encryption or a checksum, and encryption has the larger overhead.
             None if keyring.is_some() => SEAL_HEAD + TAG,
             None if config.packet_checksum => CRC,
             None => 0,
@@ -284,7 +283,8 @@ impl PacketCodec {
         if let Some(hashicorp) = &mut self.hashicorp {
             let accepts_label = |label: &[u8]| self.labels.hears(label);
             let is_encrypted = hashicorp.unwrap(packet, accepts_label, rule, &mut self.scratch)?;
-            // This format identifies neither the sender nor the receiver.
+            // This format identifies neither the sender nor the receiver. `addressed` is still true, because the
+            // transport would otherwise treat every encrypted packet as replayable.
             let anonymous = PacketOrigin { by: NodeId::ANY_RUN, addressed: true };
             return Ok(Unwrapped { body: &self.scratch, sealed: is_encrypted.then_some(anonymous) });
         }
@@ -416,7 +416,6 @@ impl PacketCodec {
         if !self.labels.hears(header.label) {
             return Err(WireError::Label);
         }
-        // A stream has either no flags, or only `SEALED`.
         match header.flags {
             0 if self.requires_seals() => Err(WireError::Unsealed),
             0 => Ok(false),

@@ -143,7 +143,7 @@ impl Reported {
         let max_sum: f64 = buckets.iter().map(|bucket| bucket.upper * bucket.count as f64).sum();
         let position =
             if max_sum > min_sum { ((new_sum - min_sum) / (max_sum - min_sum)).clamp(0.0, 1.0) } else { 0.0 };
-        // What even the upper bounds do not account for must come from the values above the last bound.
+        // If the new sum exceeds `max_sum`, the excess belongs to the overflow bucket.
         let excess_sum = (new_sum - max_sum).max(0.0);
 
         let mut values = Vec::new();

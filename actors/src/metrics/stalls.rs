@@ -30,7 +30,7 @@ impl Stall {
 impl RecentStalls {
     pub(crate) fn record(&self, duration: Duration, now: Instant) {
         let mut stalls = lock(&self.stalls);
-        // An earlier stall that is no longer than this one expires first, so it can never be the longest again.
+        // Forget the shorter and equal stalls. They expire before the new stall, so none can be the longest again.
         stalls.retain(|earlier| earlier.duration > duration && earlier.is_recent(now));
         stalls.push_back(Stall { duration, ended_at: now });
     }

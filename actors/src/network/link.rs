@@ -170,7 +170,7 @@ impl Link {
     }
 
     /// Randomly decides the outcome of sending a datagram over a link that is not cut, and updates the link's
-    /// `history`. The order of the random draws determines the run of each seed.
+    /// `history`. Reordering the random draws would change the results of seeded tests.
     pub(super) fn carry(
         &self,
         datagram: &[u8],

@@ -190,8 +190,8 @@ impl TlsConnection {
     /// Drives an accepted stream through the stages `Detecting` and `Handshaking`. Does nothing in other stages.
     fn poll_open(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if let Stage::Detecting(parts) = &mut self.stage {
-            // The parts are only borrowed until the first byte has arrived, and then move to the next stage. They
-            // are always present here, so neither `else` branch is reached.
+            // `parts` is borrowed until the first byte has arrived, and is then taken for the next stage. It is never
+            // `None` here.
             let Some((stream, _)) = parts else {
                 return Poll::Ready(Err(io::ErrorKind::NotConnected.into()));
             };

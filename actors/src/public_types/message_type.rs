@@ -246,8 +246,8 @@ impl MessageType {
         let Some((sent_payload, served_payload)) = self.payload_schemas(sent, served) else { return outer };
 
         // Compare the payloads on their own, and prefer that result. In the envelope, the payload is an `Option`,
-        // so `outer` tolerates a missing last field that in fact breaks every message. `inner` also has the field
-        // names that the application knows.
+        // so `outer` tolerates a missing last field that in fact breaks every message. The field paths in `inner`
+        // also omit the envelope, which the application does not know.
         let inner = sent_payload.against(&served_payload);
         Mismatch {
             message: inner.message.or(outer.message),

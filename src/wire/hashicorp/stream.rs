@@ -80,7 +80,6 @@ impl Extent {
                 self.stage = Stage::End { message_len: encrypted_len.saturating_add(ENCRYPTED_HEADER_LEN) };
             }
             kind::PING | kind::ACK | kind::PUSH_PULL | kind::USER | kind::COMPRESS | kind::ERROR => {
-                // Scan the one value that follows the kind byte.
                 self.scanner = Scanner { offset: 1, remaining_values: 1 };
                 self.stage = Stage::FirstValue { message_kind };
             }

@@ -234,7 +234,6 @@ fn compare_shapes(
     let written = FlatShape::new(written);
     let read = FlatShape::new(read);
 
-    // Compare the values in pairs, until one of the types has no more values.
     let mut written_rest = &written.values[..];
     let mut read_rest = &read.values[..];
     while let Some(written_value) = written_rest.first()

@@ -324,7 +324,8 @@ impl Choice {
             let is_needed = needs_all_branches || index == selected;
             Branch {
                 name,
-                // A variant is marked as existing later, because some of the `names` may be aliases.
+                // `variant_seed` marks the variants that exist, because an enum with aliases has more names than
+                // variants.
                 exists: !is_enum && index == FILLED_BRANCH,
                 state: if is_needed { BranchState::Untried } else { BranchState::Fallback },
                 content: Position::default(),

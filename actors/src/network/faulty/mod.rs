@@ -122,7 +122,8 @@ impl Drop for FaultyEndpoint {
 }
 
 impl FaultyEndpoint {
-    /// Returns true if no fault is set and no held-back traffic is pending, so calls can go to `inner` directly.
+    /// Returns whether calls can go directly to `inner`. That requires that no fault is set, and that no held-back
+    /// traffic is pending.
     fn is_fault_free(&self) -> bool {
         !self.table.is_active.load(Relaxed)
     }

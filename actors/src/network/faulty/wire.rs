@@ -183,8 +183,8 @@ impl SendBuffer {
         table.with_state(|state| state.stream_faults(self.stream_id, Direction::Outbound))
     }
 
-    /// Sends as many buffered bytes as the fault rules allow. Also closes the stream if a fault has reset it or
-    /// its byte budget is used up, and keeps an error of the inner stream for the next write.
+    /// Sends as many buffered bytes as the fault rules allow. Also applies a reset, and closes the stream or its
+    /// write half if the byte budget is used up. An error of the inner stream is kept for the next write.
     ///
     /// Returns true if anything was sent, if sending has failed, or if the stream was reset.
     pub(super) fn send_buffered(&mut self, table: &FaultTable, cx: &mut Context<'_>) -> bool {

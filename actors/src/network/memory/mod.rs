@@ -305,7 +305,7 @@ impl MemoryNetwork {
     pub fn heal_link(&self, from: SocketAddr, to: SocketAddr) {
         let route = Route { from, to };
         self.with_state(|state| {
-            // The entry is kept, because it must also override a `Link::cut` that applies to the route.
+            // Removing the override would not heal a route whose `Link::cut` is set.
             state.cut_overrides.insert(route, false);
             state.release_held_on(route);
         });

@@ -239,6 +239,7 @@ impl MemoryState {
         }
     }
 
+    /// Adds a packet to the schedule. Unlike [`Self::schedule_after`], this does not wake the driver.
     fn schedule_at(&mut self, due: Instant, packet: Scheduled) {
         self.scheduled.insert((due, self.next_sequence), packet);
         self.next_sequence += 1;
@@ -283,7 +284,7 @@ impl MemoryState {
     }
 
     /// Adds a packet that arrives now to the backlog of its host, and returns the time at which the host will have
-    /// processed it. Returns `None` unless the host is CPU-starved or has a simulated slow CPU.
+    /// processed it. Returns `None` for dials and idle checks, and if the host is neither CPU-starved nor slow.
     fn reserve_processing_time(&mut self, delivery: &Delivery) -> Option<Instant> {
         if self.slow_hosts.is_empty() && self.starved.is_empty() {
             return None;

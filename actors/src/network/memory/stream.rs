@@ -17,8 +17,10 @@
 //! A socket can end in several ways, which are independent of each other:
 //!
 //! - It *sends a FIN* on shutdown. It can then still read.
-//! - It is *reset* by its peer or by a fault. Writes fail, and reads fail once the inbox is empty.
-//! - It is *orphaned* when its endpoint is unbound while its handle still exists. That has the effect of a reset.
+//! - It is *reset* by its peer or by a fault. Writes fail, and reads fail once the inbox is empty. On a proxied
+//!   stream, reads see the end of the stream instead.
+//! - It is *orphaned* when its endpoint is unbound while its handle still exists. The handle then fails as after a
+//!   reset, but the peer receives a FIN unless data was unread.
 //! - It is *dropped* with its handle. The stream is forgotten when both sockets are dropped.
 
 use std::collections::VecDeque;
@@ -567,7 +569,7 @@ impl MemoryState {
     fn draw_reset(&mut self, receiver: SocketId) -> bool {
         let Some(stream) = self.streams.get(&receiver.stream_id) else { return false };
         let socket = stream.socket(receiver.side);
-        // The `Open` item is exempt, because it completes the dial.
+        // The `Open` item is exempt. `handle_open` applies the firewall to that item.
         if !socket.is_open() {
             return false;
         }

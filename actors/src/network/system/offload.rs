@@ -82,7 +82,7 @@ impl ReceivedBatch {
     }
 
     /// Reads a new batch of datagrams from the socket. Copies the first datagram into `buf`, and keeps the
-    /// remaining datagrams for later reads.
+    /// remaining datagrams for later reads. The previous batch must be exhausted.
     pub(super) fn receive(&mut self, socket: &UdpSocket, buf: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
         // The kernel would discard the part of a batch that does not fit into the buffer.
         if buf.len() < MAX_BATCH_BYTES {

@@ -54,8 +54,8 @@ impl MovableStream {
         Ok(Pin::new(stream))
     }
 
-    /// Registers the socket with `this_thread`. A move away from home uses a duplicate of the socket, because the
-    /// registration can fail there, and would then consume the socket.
+    /// Registers the socket with `this_thread`. Any thread other than `home_thread` gets a duplicate of the socket,
+    /// because the registration can fail there, and would then consume the socket.
     #[cold]
     fn move_to(&mut self, this_thread: ThreadId) -> io::Result<()> {
         if this_thread == self.home_thread {

@@ -111,7 +111,7 @@ impl TestCluster {
     /// # Panics
     /// Panics if called inside another async runtime.
     pub fn run<T>(seed: u64, test: impl AsyncFnOnce(Self) -> T) -> T {
-        // `run_boxed` cannot be generic over `T`, so the result is passed back through a variable.
+        // `run_boxed` is not generic over `T`, so the result is passed back through a variable.
         let mut result = None;
         let result_slot = &mut result;
         let run_test = async move |cluster| *result_slot = Some(test(cluster).await);

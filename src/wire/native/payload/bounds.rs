@@ -193,6 +193,7 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Limited<'_, S> {
 }
 
 impl<T> Counting<'_, T> {
+    /// Charges one element if the value is a list or map. The final call that finds the end is charged too.
     fn count_element<E: Error>(&self) -> Result<(), E> {
         if self.is_collection { self.budget.spend_element() } else { Ok(()) }
     }

@@ -182,12 +182,12 @@ impl<'a> TracingDeserializer<'a> {
             return visitor.visit_seq(fields);
         }
 
-        // Only a map can omit fields. The visitor always fails, because it misses the omitted fields.
+        // Only a map can omit fields. The visitor is expected to fail, because the omitted fields are missing.
         fields.next_index = resume_at;
         let mut remaining = RemainingFields { fields, has_failed: false };
         let _ = visitor.visit_map(&mut remaining);
 
-        // If the remaining fields were accepted, the omitted opaque value is the only cause of that failure.
+        // If the remaining fields were accepted, the pass counts as having stopped at the omitted opaque value.
         if !remaining.has_failed {
             pass.has_reached_opaque.set(true);
         }
@@ -492,7 +492,7 @@ impl<'de> EnumAccess<'de> for SelectedBranch<'_> {
     fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self), Rejected> {
         let index = U32Deserializer::<Rejected>::new(self.index as u32);
         let variant = seed.deserialize(index)?;
-        // The type has accepted the index, so this branch is a real variant and not an alias.
+        // The type has accepted the index, so a variant with this index exists.
         self.branch.exists = true;
         Ok((variant, self))
     }
