@@ -72,7 +72,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 async fn inject_panic(node: &Cluster, strikes: &Strikes) -> Result<(), Box<dyn Error>> {
     let (recipient, mut events) = channel();
     let _subscription = node.subscribe_node(recipient)?;
-    // The Transport panics when it next handles a message of the kind `outbox`.
+    // The Transport panics when it next reaches its fail point `outbox`, before it sends queued datagrams.
     strikes.arm(("Transport", "outbox"));
 
     while let Some((event, _)) = events.recv().await {

@@ -127,7 +127,7 @@ async fn work(options: Options, jobs: u64) -> Result<(), Error> {
     let dispatch = async || {
         stream::iter(1..=jobs).for_each_concurrent(8, |number| compute(&services, number)).await;
     };
-    // Only one process holds the name at a time. The other dispatchers wait here for their turn.
+    // Normally one process holds the name at a time, and the other dispatchers wait here for their turn.
     services.while_claimed("foreman", dispatch).await?;
 
     drop(registration);

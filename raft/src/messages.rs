@@ -37,7 +37,7 @@ pub(crate) struct Reply {
 pub(crate) enum Failure {
     /// The recipient is not the leader. The call had no effect and can be retried on the leader.
     NotLeader,
-    /// The leader refused the call, which had no effect.
+    /// The leader refused the call. A refused membership change can leave a learner, which the leader removes later.
     Refused(String),
     /// The call may have taken effect, or may still do so.
     Unknown(String),

@@ -176,8 +176,8 @@ fn missing_voters(responses: &Responses, leader: &State) -> Vec<String> {
 /// membership.
 fn best_informed(responses: &Responses) -> Option<(&String, &State)> {
     let states = responses.iter().filter_map(|(name, response)| Some((name, response.as_ref().ok()?)));
-    // The criteria, in order: a leader before any other voter (`None`), the later of two leaders, a voter with a
-    // log before one without, and the later membership.
+    // Prefer, in this order: a leader, the leader with the higher term, a voter with a log, and the more recent
+    // membership.
     states.max_by_key(|(_, state)| {
         let term_as_leader = state.is_leader.then_some(state.term);
         let has_log = state.group.is_some();

@@ -42,7 +42,7 @@ enum AttemptError {
     NotExecuted(String),
     /// The call may have been executed.
     Unknown(String),
-    /// The call was not executed, and a retry would not help.
+    /// The call was refused, or the answer to a read cannot be sent. The call is not retried.
     Refused(String),
 }
 
@@ -241,7 +241,7 @@ impl Voters {
             }
         };
 
-        // A failed read is normally retried, but the same answer would fail again.
+        // A failed read is normally retried, but an answer that cannot be sent would fail again.
         if let Call::Read(_) = call
             && let Err(AskError::Reply(why)) = &response
         {

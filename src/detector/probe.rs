@@ -303,8 +303,8 @@ impl Detector {
         let Some(round) = &self.rounds[kind as usize] else { return };
 
         if self.was_stalled(round.deadline, now) {
-            // The ack may still be unread, so discard the round without suspecting its target. The stall
-            // counts against this node's own health instead.
+            // The ack may still be unread, so discard the round without suspecting its target. In a random
+            // round, the stall counts against this node's own health instead.
             self.end_round(kind);
             self.update_health(kind, 1);
         } else if now >= round.deadline {
@@ -432,7 +432,7 @@ impl Detector {
         }
 
         // The member is on probation: it has refuted its death, but flap damping still lists it as dead.
-        // Before protocol version 4, a member does not understand this notice, and would only refute again.
+        // A member with a protocol version below 4 would only repeat the refutation.
         if !self.config.wire.has_version_4(member.versions) {
             return None;
         }
@@ -500,7 +500,7 @@ impl Detector {
         now: Instant,
     ) -> Result<Option<Action>, ProbeDropReason> {
         let round = self.end_successful_round(kind).ok_or(ProbeDropReason::UnknownSequence)?;
-        // Ending a round adds its direct ping to the late pings, but this ping needs no further ack.
+        // Ending a round adds its direct ping to `late_pings`, but this ping has just been acknowledged.
         self.late_pings.remove(ack.seq);
 
         let rtt = now.saturating_duration_since(round.sent);

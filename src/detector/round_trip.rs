@@ -26,7 +26,7 @@ pub struct RoundTrip {
 }
 
 impl RoundTrip {
-    /// Adds a round-trip time sample to the smoothed estimate, but not to the [median](Self::note_any).
+    /// Adds a round-trip time sample to the smoothed estimate. Use [`Self::note_any`] to add it to the median.
     pub fn note(&mut self, rtt: Duration) {
         let Some(smoothed) = self.smoothed else {
             self.smoothed = Some(rtt);

@@ -377,7 +377,8 @@ impl<T> Relays<T> {
         }
         self.ring.follow(context.view, context.config.wire);
 
-        // These steps only fill the outbox. `relay_adopted` adds to the queue, so it precedes `relay_queued`.
+        // These steps put their messages into the outbox, which is sent below. `relay_adopted` adds to
+        // `queued`, so it must precede `relay_queued`.
         self.retry_unacknowledged(context, &mut on_outcome);
         self.relay_adopted(context);
         self.relay_queued(context, &mut on_outcome);

@@ -198,7 +198,7 @@ impl Ring {
     /// Chooses a member of `segment` to relay a broadcast in place of the member `unresponsive`. The next
     /// member in ring order is chosen, so repeated calls cycle through the whole segment.
     pub fn substitute(&self, segment: Segment, unresponsive: &NodeId) -> Option<&Arc<Member>> {
-        // Search the rest of the segment after that member, or else start again at the segment's beginning.
+        // Search the part of the segment after `unresponsive`, or else start again at the segment's beginning.
         let rest = Segment { first: place(unresponsive).wrapping_add(1), last: segment.last };
         let is_rest_within_segment = segment.contains(rest.first);
         let has_successor = is_rest_within_segment && self.count(rest) > 0;

@@ -46,7 +46,8 @@ impl OwnState {
     /// Returns this node's encoded push/pull state, which includes all known members. For HashiCorp's wire
     /// format, use [`OwnState::at`] instead.
     pub fn get(&mut self, members: &Members, is_join: bool) -> OwnBytes {
-        // `at` omits members that died long before the given time. The node's own start time omits none.
+        // `at` can omit members that died long before the given time. Pass this node's own start time, so that
+        // no member is omitted.
         self.at(members, is_join, members.local().since)
     }
 

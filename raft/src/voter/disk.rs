@@ -196,7 +196,7 @@ async fn write_until_closed(database: Arc<Database>, mut requests: mpsc::Unbound
         }
     }
 
-    // Dropping the database writes to its file, so it must not run on the voter's thread.
+    // Dropping the database writes to its file, which must not block the voter's thread.
     let _ = tokio::task::spawn_blocking(|| drop(database)).await;
     if let Some(done) = close_request {
         done.io_completed(Ok(()));

@@ -10,7 +10,7 @@ use crate::status::{Role, Status, VoterStatus};
 
 /// Sets `is_ready` once the voter has caught up. Never returns.
 pub(super) async fn watch(session: &Session, is_ready: &AtomicBool) -> ! {
-    // The voter must reach the first applied index that a leader reports. A moving target would not do, because
+    // The voter must reach the first applied index that a leader reports. The target then stays fixed, because
     // under load the leader may always be ahead.
     let mut target = None;
     while !is_ready.load(Relaxed) {

@@ -241,7 +241,7 @@ async fn receive(body: Body, len: u64) -> Result<Bytes, String> {
     let len = len as usize;
     let mut body = pin!(body);
     let mut state = Vec::new();
-    // Continue when `len` bytes have arrived, so that a body that is too long is detected.
+    // Keep reading after `len` bytes have arrived, in order to detect a body that is too long.
     while state.len() <= len
         && let Some(piece) = body.try_next().await.map_err(|error| error.to_string())?
     {

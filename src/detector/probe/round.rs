@@ -360,7 +360,7 @@ impl Detector {
     }
 
     /// Returns the evidence that the target's port is closed or its host is unreachable. Such a failure is
-    /// the target's fault, so it affects neither local health nor the loss history.
+    /// the target's fault, so it affects neither local health nor the loss history in `losses`.
     fn connection_evidence(&self, round: &ProbeRound) -> Option<Evidence> {
         if round.is_port_closed { Some(Evidence::Refused) } else { self.unreachable_evidence(round) }
     }
@@ -408,8 +408,9 @@ impl Detector {
         if expected_nacks == 0 { 1 } else { missing_nacks }
     }
 
-    /// Ends a round whose target has responded, and returns the round. The response improves local health,
-    /// counts as contact with a peer, and shows that an earlier closed connection was harmless.
+    /// Ends a round whose target has responded, and returns the round. The response counts as contact with a
+    /// peer, and shows that an earlier closed connection was harmless. In a random round, it also improves
+    /// local health.
     pub(super) fn end_successful_round(&mut self, kind: ProbeKind) -> Option<ProbeRound> {
         self.update_health(kind, -1);
         let round = self.end_round(kind)?;

@@ -143,8 +143,8 @@ impl Members {
     ) -> RuleResult {
         let mut confirmations = Confirmations::new();
         for accuser in self.credible_accusers(message) {
-            // Pass on the results of connection attempts, which count even from a known accuser. An
-            // unreachable host belongs to the first accuser alone, and `common_evidence` covers a refusal.
+            // Keep the results of connection attempts, because they count even from a known accuser. Only the
+            // first accuser is known to have found the host unreachable. `common_evidence` covers a refusal.
             let found_host_unreachable = *accuser == message.by && message.evidence.is_silence();
             let evidence = if found_host_unreachable { message.evidence } else { common_evidence(message) };
             if running.suspicion.weigh(accuser, evidence) == Confirmation::New {

@@ -58,8 +58,8 @@ impl RunningSuspicion {
         self.answer_due.map_or(deadline, |due| due.max(deadline))
     }
 
-    /// Returns the accusation, including all confirmations so far. Once the suspicion is silent, that
-    /// replaces the first accuser's evidence.
+    /// Returns the accusation, including all confirmations so far. If enough members have found the host
+    /// unreachable, the evidence is `Evidence::Silent`, whatever the first accuser reported.
     pub(super) fn accusation(&self) -> Accusation {
         let confirmed_by = self.suspicion.confirmed_by().to_vec();
         let evidence = self.suspicion.silence().unwrap_or(self.accusation.evidence);
@@ -109,7 +109,7 @@ impl RunningSuspicion {
         if !self.has_final_reminders(config) || gap.is_zero() || time_left <= gap {
             return None;
         }
-        // Once the first of them is past, the next reminder follows after `gap`.
+        // If the first final reminder is less than `gap` away or has passed, wait for `gap`.
         let time_until_first = time_left.saturating_sub(2 * gap);
         Some(now + time_until_first.max(gap))
     }
@@ -208,8 +208,8 @@ impl Suspicions {
         self.deadlines.set(name.clone(), running.deadline());
 
         // The first reminder is timed from the deadline, which may have moved. Keep the schedule if the final
-        // reminders have started, or if this node is the only accuser, whose reminders count from the start.
-        // A suspicion that has just become silent always gets a new schedule.
+        // reminders have started. Also keep it if this node is the only accuser, because the reminders are
+        // then timed from the start. A suspicion that has just become silent always gets a new schedule.
         let has_become_silent = !was_silent && running.suspicion.is_silent();
         let has_regular_reminder =
             !running.have_final_reminders_started() && self.reminders.get(name).is_some();

@@ -441,7 +441,7 @@ impl LwwMap {
                 continue;
             }
 
-            // An item is lost only if it has not expired, and its other entry does not hold it either.
+            // An item counts as evicted only if it has not expired, and its twin entry does not hold it.
             if let Some(rank) = policy.live_rank(&version, now)
                 && !self.has_live_twin(policy, &key, now)
             {

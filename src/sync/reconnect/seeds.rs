@@ -101,8 +101,8 @@ impl Seeds {
             .map(|(addr, _)| *addr)
             .collect();
 
-        // First strike off the addresses of the cached members. A member that strikes off none leaves the
-        // cache.
+        // First remove the addresses of the cached members from `missing`. A member stays in the cache only if
+        // its address was removed.
         cached_members.retain(|name| {
             let Some(member) = view.get(name) else { return false };
             remove_addr_unless_dead(&mut missing, member)
