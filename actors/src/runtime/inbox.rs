@@ -239,7 +239,7 @@ impl<T: Item> Inbox<T> {
             return;
         }
 
-        // The new report replaces any queued report, which then counts as coalesced instead.
+        // The new report replaces any queued report, which counts as coalesced.
         if queues.accusation.is_some() {
             increment(&self.traffic.coalesced);
         }

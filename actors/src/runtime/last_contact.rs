@@ -50,7 +50,8 @@ impl ContactClock {
         let mut last_contact = lock(&self.last_contact);
         last_contact.monotonic.answered(sent_at, now(), config, member_count);
 
-        // The monotonic clock misses a suspension of the host, so an outage on the wall clock is passed on to it.
+        // The monotonic clock may stop while the host is suspended. After an outage on the wall clock, the monotonic
+        // record must therefore be marked as doubtful explicitly.
         let outage = last_contact.long_outage(wall_now, config, member_count);
         if outage.is_some() {
             last_contact.monotonic.doubt(now(), config, member_count);

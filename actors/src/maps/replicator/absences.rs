@@ -62,7 +62,7 @@ impl Absences {
 
     fn record_present_holders(&mut self, holders: &Holders, log_end: u64, now: u64) {
         for (id, holder) in holders.reachable() {
-            // A holder is not required while its copy is unsynced.
+            // `is_required` excludes a holder with wire version 5 that has reported its copy as unsynced.
             let is_healthy = !holder.is_suspect && holder.failure.is_none() && holder.is_required();
             if !is_healthy {
                 continue;

@@ -129,7 +129,8 @@ impl Contents {
             unsaved_keys.push(key);
         }
 
-        // The list must not grow without limit while the disk hangs. Without it, the next save writes all entries.
+        // The list must not grow without limit while the disk hangs. Once the list is dropped, the next save writes all
+        // entries.
         let max_keys = EXTRA_UNSAVED_KEYS + self.map.len() + self.map.tombstones();
         if let Some(keys) = self.unsaved_keys.take_if(|keys| keys.len() > max_keys) {
             drop_in_background(keys, max_keys);

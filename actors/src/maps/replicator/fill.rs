@@ -38,8 +38,8 @@ pub(super) enum Fill {
     Incomplete,
     /// The copy has a synced holder's writes from this time onwards. The time is an expiry cutoff.
     Since(u64),
-    /// The copy has all entries, and describes itself to peers as synced. The application sees it as synced only
-    /// once the peers have been notified.
+    /// The copy has all entries, and describes itself to peers as synced. The application sees it as synced only once
+    /// the peers have been notified, or [`NOTICE_TIMEOUT`] has passed.
     Complete,
 }
 
@@ -76,7 +76,7 @@ impl Replication {
     }
 
     /// Records and returns the expiry cutoff of a synced peer whose clock agrees with this node's clock. An unfilled
-    /// copy also lowers its own cutoff, so that it accepts all of that peer's writes.
+    /// copy also lowers its own cutoff to the peer's, unless it has [made room](Self::make_room).
     pub(super) fn record_peer_cutoff(&self, from: &NodeId, peer: &Profile) -> u64 {
         let cutoff = self.replica.update(|contents, now| {
             // The peer's clock may be slightly ahead, which must not shorten the life of entries here.

@@ -206,6 +206,7 @@ impl Replication {
     /// first.
     pub(super) async fn hand_over(&self, within: Duration, reason: HandoffReason) -> Handoff {
         let deadline = after(within);
+        // The whole handoff counts as a flush, so that its pushes and saves are not delayed for batching.
         let flushing = self.flushes.clone();
         self.flush_began.notify_waiters();
         let description = format!("the handoff of the shared value {:?}", &*self.replica.name);

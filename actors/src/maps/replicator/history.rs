@@ -67,7 +67,8 @@ impl History {
         let gap = self.gap?;
         // A copy that started empty during the gap never had the entries, so their absence proves nothing.
         let has_seen_entries = other.origin <= gap.last_sync;
-        // The other copy is more recent if it was never offline, or was still in sync one retention period later.
+        // The other copy has seen the removals if it has no gap, or if its last sync is more than one retention period
+        // later than this copy's last sync.
         let retention_end = gap.last_sync.saturating_add(retention);
         let has_seen_removals = other.gap.is_none_or(|other_gap| other_gap.last_sync > retention_end);
         if has_seen_entries && has_seen_removals { Some(gap.replicated_before()) } else { None }

@@ -251,7 +251,8 @@ impl Holder {
         }
     }
 
-    /// Records that a request has failed. A timeout counts towards a stall, whereas a refusal is an answer.
+    /// Records that a request has failed. A timeout counts towards a [stall](Self::is_stalled). A refusal ends a stall,
+    /// because the peer has responded.
     pub(super) fn record_failure(&mut self, reason: MissingReason, sent_at: Instant) {
         if reason == MissingReason::Timeout {
             self.unanswered_since.get_or_insert(sent_at);

@@ -121,7 +121,8 @@ async fn switch_base(
     Ok(())
 }
 
-/// Appends an encoded record to the journal, and creates the journal if there is none.
+/// Appends an encoded record to the journal, and creates the journal if there is none. During a compaction, also keeps
+/// the record for the next journal.
 pub(super) async fn append(file: &FileState, files: &mut Files, record: Vec<u8>) -> Result<(), ThreadError> {
     if let Some(records) = &mut files.records_during_compaction {
         records.extend(&record);

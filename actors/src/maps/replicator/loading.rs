@@ -200,7 +200,7 @@ impl Replication {
 /// Decodes the base, and replays the journal on it. An argument is `None` if that file does not exist.
 fn decode(base: Option<Vec<u8>>, journal_bytes: Option<Vec<u8>>) -> Result<Loaded, MapFileError> {
     let Some(base) = base else {
-        // A journal without a base is as useless as the journal of another base.
+        // A journal without a base is ignored, like the journal of another base.
         return Ok(Loaded { file: None, replay: journal_bytes.map(|_| Replay::OtherBase) });
     };
 

@@ -161,8 +161,8 @@ impl Replication {
         result
     }
 
-    /// Exchanges descriptions of the two copies with a peer, and fetches the differences. The description that this
-    /// node sends also serves as the *sync notice*, from which on the peer's flushes wait for this copy.
+    /// Exchanges descriptions of the two copies with a peer, and fetches the differences. If this copy is filled, its
+    /// description serves as the *sync notice*, after which the peer's flushes wait for this copy.
     async fn greet_and_fetch(&self, from: &NodeId) -> Result<(), PullError> {
         let (local_profile, greeting) = self.exchange_greetings(from).await?;
         let skew = self.compare_clocks(from, &greeting.profile, local_profile.clock);
@@ -203,7 +203,8 @@ impl Replication {
         let profile = self.profile();
         let wants_holders = !self.holders.borrow().are_many();
         let request = Greet { name: self.name(), from: self.local_instance(), profile, wants_holders };
-        // Record now that the peer sees this copy as unsynced, because the request may arrive without a response.
+        // If the request describes this copy as unsynced, the peer needs a sync notice later. Record that now, because
+        // the request may arrive even if its response does not.
         if let Some(mut holder) = self.holder(from) {
             holder.needs_sync_notice |= !request.profile.is_synced;
         }
@@ -230,6 +231,7 @@ impl Replication {
         if let Some(mut holder) = self.holder(from) {
             // The holder may have been unknown when the request was sent, so this is recorded again.
             holder.needs_sync_notice |= !local_profile.is_synced;
+            // The flag can be set only while this copy is unfilled. It then stays set while the peer is synced.
             holder.was_synced_first = peer.is_synced && (holder.was_synced_first || !self.is_filled());
             // Assume that the peer keeps no writes that this copy must wait for. `record_peer_cutoff` replaces this
             // value if the peer is synced and the clocks agree.
@@ -264,7 +266,7 @@ impl Replication {
             return Err(PullError::Refused(MissingReason::Expired));
         }
 
-        // A copy has dropped all writes before its expiry cutoff. The cutoff of an untrusted peer is disregarded.
+        // Only the expiry cutoff of a trusted peer counts for this copy's fill. Zero stands for no cutoff.
         let is_peer_trusted = peer.is_synced && skew.is_none();
         let peer_cutoff = if is_peer_trusted { self.record_peer_cutoff(from, peer) } else { 0 };
         let common = self.determine_common_writes(from, local_profile, greeting).await?;

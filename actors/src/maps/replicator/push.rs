@@ -100,7 +100,7 @@ impl Replication {
                 turn.wake_at(unanswered_since + STALL_TIMEOUT);
             }
 
-            // A holder that pushes cannot bring up to date gets a gap instead.
+            // If pushing cannot bring the holder up to date, the holder gets a gap, and must pull the writes.
             let has_missed_trimmed_writes = holder.pushed < log.start;
             if holder.is_legacy || holder.has_other_types || has_missed_trimmed_writes {
                 holder.skip_to(log.end);
@@ -154,7 +154,7 @@ impl Replication {
         self.spawn(attempt, async move |this| {
             let end = batch.end;
             let bytes = batch.bytes();
-            // The response usually arrives first. If a flush needs later writes before then, they are pipelined.
+            // Wait for the response. If a flush needs later writes in the meantime, send them without waiting.
             let mut first_push = pin!(this.send_batch(&id, batch));
             tokio::select! {
                 biased;
@@ -286,8 +286,8 @@ impl Replication {
 
         match receipt {
             Receipt::Merged | Receipt::MergedButLeaving => holder.record_merged_batch(end),
-            // A holder responds with this reason if it does not know this node's types yet. It compares them first,
-            // and then pulls.
+            // The holder does not know this node's types yet, or has failed to save the writes. The gap causes a
+            // `Confirm` request, which makes the holder pull.
             Receipt::Refused(MissingReason::Timeout) => holder.skip_to(end),
             Receipt::Refused(reason) => {
                 if reason == MissingReason::Expired {

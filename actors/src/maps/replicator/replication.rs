@@ -144,8 +144,8 @@ impl Replication {
         }
     }
 
-    /// During a burst of writes, requests a later turn instead of this turn, and returns true. A flush is never
-    /// postponed. Also starts the next window for counting writes when the current window has ended.
+    /// During a burst of writes, requests a later turn instead of this turn, and returns true, unless a flush is in
+    /// progress. Also starts the next window for counting writes when the current window has ended.
     pub(super) fn postpone_during_burst(&self, turn: &mut Turn) -> bool {
         let window = self.burst_window.get();
         let log_end = self.log_end();
@@ -225,6 +225,8 @@ impl Replication {
         }
     }
 
+    /// Returns the replication state of peer `id`. The guard borrows all holders, so it must be dropped before any
+    /// other access to them.
     pub(super) fn holder(&self, id: &NodeId) -> Option<RefMut<'_, Holder>> {
         RefMut::filter_map(self.holders.borrow_mut(), |holders| holders.all.get_mut(id)).ok()
     }

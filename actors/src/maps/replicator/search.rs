@@ -159,6 +159,8 @@ impl Replication {
         self.ask_member(id, after(LEGACY_STARTUP_TIME));
     }
 
+    /// Plans to greet a member. If the member runs version 0.1.2 and does not have the map open, it is asked again
+    /// until `poll_legacy_until`.
     fn ask_member(&self, id: &NodeId, poll_legacy_until: Instant) {
         let mut search = self.search.borrow_mut();
         search.unasked.insert(id.clone(), poll_legacy_until);
@@ -336,7 +338,6 @@ impl Replication {
         let mut greetings = FuturesUnordered::new();
         let mut straggler_deadline = None;
         loop {
-            // Start further greetings.
             let has_all_entries = self.has_all_entries();
             let has_asked_enough = candidates.asked.len() >= MAX_ASKED && self.holders.borrow().are_many();
             while greetings.len() < MAX_CONCURRENT_GREETINGS && !has_asked_enough {

@@ -289,7 +289,7 @@ impl Replication {
         let max_bytes = self.max_page_size(usize::MAX);
         let after = request.after.as_deref();
         let page = self.replica.update(|contents, _| {
-            // Leave out the unverified entries from an old file, which that version would take for confirmed entries.
+            // Leave out the unverified entries from an old file, which version 0.1.2 would treat as confirmed.
             let since = contents.history.gap.map_or(0, |gap| gap.provisional_before);
             contents.page_within(since, Cutoffs::default(), &request.digest, after, max_bytes)
         });

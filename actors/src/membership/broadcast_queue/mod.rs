@@ -259,10 +259,10 @@ impl BroadcastQueue {
             return Err(TooLarge { len: bytes.len(), max });
         }
 
-        // These packets replace all gossip rounds, so they go to as many members as those rounds would reach.
         let mut body = vec![0; BODY_OVERHEAD + bytes.len()];
         Packer::body(&mut body).push_encoded(bytes);
 
+        // These packets replace all gossip rounds, so they go to as many members as those rounds would reach.
         let recipient_count = node.core.retransmit_limit() as usize;
         let recipients = node.core.random_peers(recipient_count, &mut node.local.rng.borrow_mut());
         for member in recipients {

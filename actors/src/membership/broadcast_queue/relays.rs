@@ -64,8 +64,8 @@ impl BroadcastQueue {
     }
 
     /// Handles a relayed broadcast from a peer, and relays it to the segment of the ring that `header` specifies.
-    /// `is_new` is false if this node has received the broadcast before. Even then, the peer needs an
-    /// acknowledgement, and the segment may be the first that this node is responsible for.
+    /// `is_new` is false if this node has received the broadcast before. A duplicate is still acknowledged, and is
+    /// relayed if this node has no segment for that broadcast yet.
     pub(super) fn on_relay(&self, broadcast: UserBroadcast, header: RelayHeader, is_new: bool) {
         let node = &self.node;
         let id = BroadcastId::of(&broadcast);

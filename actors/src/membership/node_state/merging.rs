@@ -161,8 +161,9 @@ impl NodeState {
             }
         }
 
-        // Check that the peer lists no rival, which is another node with this node's name. If the wire protocol has
-        // no instance IDs, an outdated record of this node would look like a rival, so only a join is checked.
+        // Check that the peer lists no rival, which is another node with this node's name. If the wire protocol has no
+        // instance IDs, an outdated record of this node can look like a rival, so only this node's own joins are
+        // checked.
         let can_detect_rival = config.wire.has_instances() || reason == Some(PushPull::Join);
         if can_detect_rival && let Some(rival) = push_pull::rival(state.members.local(), peer_state) {
             state.report_conflict(rival);

@@ -269,7 +269,6 @@ impl NodeState {
         let member_count = state.members.roster().present();
         drop(state);
 
-        // Evaluate the actions first, because performing them consumes them.
         let has_alive_peer = actions.iter().any(|action| gossips_alive_peer(action, &local_name));
         let returned_members = count_returned_members(&actions, has_alive_peer);
         if has_alive_peer || actions.iter().any(|action| self.counts_as_alive_message(action)) {
@@ -336,7 +335,7 @@ impl NodeState {
     }
 
     /// Reports a change of the table, and queues it for [`publish`](Self::publish). If a member has died, also closes
-    /// its streams, and makes it a target for reconnect attempts.
+    /// its packet streams, and makes it a target for reconnect attempts.
     fn record_change(&self, rev: u64, change: Change, member_count: usize, now: Instant) {
         let node = &self.node;
         let mut state = self.state.borrow_mut();

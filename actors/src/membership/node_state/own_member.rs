@@ -18,8 +18,8 @@ use crate::joining::drain;
 use crate::public_types::UpdateError;
 
 impl NodeState {
-    /// Changes this node's own record: either its IP address, or its tags and metadata. A tag or metadata value of
-    /// `None` stands for no change.
+    /// Changes this node's own record: either its IP address, or its tags and metadata. If `update` has a full set of
+    /// `tags`, its `tag_changes` are ignored.
     pub(super) fn update_own_record(&self, update: OwnUpdate, now: Instant) -> Result<(), UpdateError> {
         let OwnUpdate { tags, tag_changes, meta, ip, drain: drain_command } = update;
         let tags = tags.or_else(|| self.changed_tags(tag_changes));

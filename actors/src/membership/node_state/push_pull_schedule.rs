@@ -149,7 +149,7 @@ impl NodeState {
         if schedule.next_catch_up.is_some_and(|due| now < due) {
             return;
         }
-        // The schedule stays empty unless the backlog persists.
+        // A catch-up is scheduled only during a backlog. If none was scheduled, any backlog that is found below is new.
         let is_backlog_new = schedule.next_catch_up.is_none();
         schedule.next_catch_up = None;
 

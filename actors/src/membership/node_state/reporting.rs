@@ -234,7 +234,8 @@ impl NodeState {
         self.last_dead_incarnation.set(incarnation);
 
         let (accuser, evidence) = accusation.unzip();
-        // Full evidence shows that this node is at fault, rather than the accuser or its network.
+        // Evidence is full if other peers have confirmed the failure, or a connection was refused. Weaker evidence may
+        // be due to the accuser or its network.
         let may_be_conclusive = evidence.is_none_or(Evidence::is_full);
         if may_be_conclusive {
             self.doubt_contact_if_flapping();

@@ -104,8 +104,8 @@ async fn serve_push_pull(
     Ok(())
 }
 
-/// Answers the ping in `frame`, unless it is addressed to another node. Then asks FailureDetector to check whether
-/// UDP reaches the sender.
+/// Answers the ping in `frame`, unless it is addressed to another node. Except during a join check, also asks
+/// FailureDetector to check whether UDP reaches the sender.
 async fn answer_ping(
     node: &TransportNode,
     stream: &mut FramedStream<'_>,

@@ -154,7 +154,8 @@ impl Backlog {
             || self.retry.due.is_some_and(|due| due <= Instant::now())
     }
 
-    /// Returns whether the handlers can take all messages of `packet`. If not, Transport is woken when they can.
+    /// Returns whether the handlers have capacity for `packet`, apart from those that are marked as too slow. If not,
+    /// Transport is woken when they have.
     fn handlers_have_room(&self, local_messaging: &MessagingLocal, packet: &WaitingPacket) -> bool {
         let handlers = &local_messaging.handlers.table;
         let waker = self.waker.as_ref().unwrap_or(Waker::noop());
@@ -207,7 +208,8 @@ impl Backlog {
                 return None;
             }
 
-            // The retries are used up. The packet is delivered anyway, and the full handlers lose their messages.
+            // The retries are used up, so the packet is delivered anyway. The handlers without capacity are marked as
+            // too slow, so that later packets do not wait for them.
             for kind in packet.content.parts.kinds() {
                 local_messaging.handlers.table.stop_waiting(kind, packet.message_count);
             }

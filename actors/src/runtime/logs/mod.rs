@@ -286,7 +286,7 @@ impl LogState {
         };
 
         let subjects = self.subjects.entry(index).or_default();
-        // A limit of zero suppresses the line, but still counts it for the summary.
+        // A limit of zero suppresses the line and counts it for the summary, unless the line starts a new interval.
         let max_lines = if subjects.must_suppress(&subject) { 0 } else { MAX_LINES_PER_INTERVAL };
         let unreported = self.rate_limit.say(index, max_lines, now);
 

@@ -83,7 +83,7 @@ pub(crate) async fn serve(
     let shared_states = peer_state.user.clone();
     let id = sender_id(&peer_state, from);
 
-    // NodeState has already queued any other state for merging, when it built the reply.
+    // Except in a tentative join, NodeState has already queued the state for merging when it built the reply.
     if peer_state.header.tentative {
         if let Some(refusal) = read_confirmation(stream).await? {
             node.core.counters.count_drop(DropReason::JoinRefused);
