@@ -186,7 +186,8 @@ impl Placement {
     }
 
     /// Records that `host` has removed itself from the placement's host list. `has_released` indicates
-    /// whether all of that host's actors have stopped.
+    /// whether all of that host's actors have stopped. Changes only the entries in which `host` is no longer listed,
+    /// so call this after [`next`](Self::next) has removed the host.
     pub(crate) fn resign(&mut self, host: &HostId, has_released: bool) {
         for listed in &mut self.hosts {
             if listed.offer.host == *host && !listed.is_current() {

@@ -6,8 +6,8 @@
 //! [`Requests`].
 //!
 //! With `hand_over` ([`Saving::AtMove`]), the actor is saved once, when its key moves. With `keep_state`
-//! ([`Saving::Always`]), it is saved whenever it has run. A *baseline* is the actor's encoding just after its restore,
-//! which shows whether a later save contains a change.
+//! ([`Saving::Always`]), it is saved whenever it has run, or at the interval of `back_up_every`. A *baseline* is the
+//! actor's encoding just after its start or restore, which shows whether a later save contains a change.
 
 use std::any::Any;
 use std::error::Error;
@@ -84,7 +84,7 @@ impl<A: Actor<Context = Context<A>>> ActorHooks<A> {
         {
             restore(&mut actor, value);
             // Without a baseline, a migrated state counts as changed and is saved. A later release can then drop
-            // the migration.
+            // the migration. A state that has never changed gets its baseline from the pump, after `started`.
             if let Saving::Always(saver) = &self.handlers.saving
                 && !is_migrated
                 && !activation.starts_untouched.load()
@@ -94,7 +94,7 @@ impl<A: Actor<Context = Context<A>>> ActorHooks<A> {
         }
 
         self.record_creation(&activation, previous_state.as_deref());
-        // Only an actor with `hand_over` has a state at this point.
+        // `has_state` is now true only with `hand_over`, where no store has a copy of the state.
         let handed_state = if activation.has_state() { previous_state } else { None };
         let requests = Requests::new(activation, &self.handlers.saving, baseline);
         Ok(Box::new(StartedActor::new(actor, self.handlers.clone(), requests, handed_state)))

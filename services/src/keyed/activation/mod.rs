@@ -260,6 +260,7 @@ impl Activation {
                 let has_lost_lease = !self.permit.presence.is_revoked() && self.token.is_some();
                 let loss = if has_lost_lease { Loss::LostLease } else { Loss::HostStopped };
                 self.invalidate_state(loss, String::new());
+                // An actor that is already stopping keeps its first stop reason, so only the lease end drops it now.
                 self.lease_end.store(Some(clock::now()));
             }
         }

@@ -273,7 +273,8 @@ impl<A: Actor<Context = Context<A>>> Pump<A> {
         self.requests.activation.host.limits.keep_for.is_some()
     }
 
-    /// Saves the actor for `keep_state`, which releases the responses that have waited for the save.
+    /// Saves the actor for `keep_state`, which releases the responses that have waited for the save. A failure sets
+    /// `has_failed_to_save` and `save_error`, which ends the actor after this poll.
     fn save(&self, actor: &A, cx: &mut task::Context<'_>) {
         let Saving::Always(saver) = &self.handlers.saving else { return };
         let Requests { activation, held_responses, baseline, save_error, .. } = &*self.requests;

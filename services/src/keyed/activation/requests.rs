@@ -181,6 +181,7 @@ impl Requests {
             caller.abandon();
             Finished { caller: None, outcome: outcome.await, bytes, is_late }
         };
+        // `with_task_set` has created `running_handlers`, because this handler has not finished.
         if let Some(running) = &*self.running_handlers.borrow() {
             running.outcomes.push(Box::pin(finished));
         }
@@ -191,7 +192,6 @@ impl Requests {
         let activation = &self.activation;
         activation.unanswered_requests.fetch_add(1);
         activation.unanswered_bytes.fetch_add(bytes);
-        // In both uses of `max`, `None` is lower than any deadline.
         let latest_deadline = activation.latest_deadline.load().max(Some(deadline));
         activation.latest_deadline.store(latest_deadline);
 
@@ -301,7 +301,7 @@ impl Requests {
     }
 
     /// Records the orderly end of an actor with a kept state: either it has nothing left to lose, or the host must
-    /// warn of an unsaved stop. [`commit_stop_and_respond`](Self::commit_stop_and_respond) changes the state itself.
+    /// warn of an unsaved stop. Only [`commit_stop_and_respond`](Self::commit_stop_and_respond) changes the store.
     pub(super) fn record_stop(&self) {
         match self.final_change() {
             Some(_) => self.activation.set_has_state(false),

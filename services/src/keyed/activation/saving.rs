@@ -109,7 +109,7 @@ impl<A> Saver<A> {
             let last_request = activation.has_begun_request.load().then(|| activation.last_active.load());
             let state = State { format: &self.format, bytes: text, is_initial, last_request };
 
-            // A text that this release cannot read again is not committed.
+            // Only some saves are checked. If the check cannot decode the text, the text is not committed.
             if is_check_due {
                 committed = types.check(&to_handed_state(state));
                 self.report_unstable_text(actor, text, activation);

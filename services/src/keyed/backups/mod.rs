@@ -93,6 +93,7 @@ impl Backups {
             return;
         }
 
+        // The evacuation begins after the first call of a leave, so a retry of `publish` does not repeat the pings.
         if self.evacuation.is_none() {
             self.replication.ping_all();
         }

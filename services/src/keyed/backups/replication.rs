@@ -66,6 +66,7 @@ impl Replication {
 
     /// Returns whether no response could leave now. Requests should then wait where they can still be retried.
     pub(crate) fn is_stalled(&self) -> bool {
+        // `all` is also true if there is no other store.
         self.remote_stores.iter().all(|remote| remote.is_silent) && !self.is_alone()
     }
 

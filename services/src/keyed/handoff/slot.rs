@@ -183,7 +183,8 @@ pub(crate) struct SlotState {
 
 /// Methods that handle changes in the slot's ownership.
 impl SlotState {
-    /// Takes ownership of the slot, and starts waiting for the owners of the earlier `periods`, or for all hosts.
+    /// Takes ownership of the slot, and starts waiting for the owners of the earlier `periods`. With
+    /// `waits_for_all_hosts`, the slot waits for all other hosts too.
     pub(crate) fn gain(
         &mut self,
         periods: Vec<OwnershipPeriod>,
@@ -202,7 +203,7 @@ impl SlotState {
             .collect();
 
         self.min_generation = min_generation;
-        // An earlier handoff to another host no longer matters, but states that this host holds stay its own.
+        // States that this host has not sent stay in its custody. States that it has sent are now only a copy.
         if !self.has_custody() {
             self.custody = Custody::Unknown;
         }
@@ -322,7 +323,7 @@ impl SlotState {
     pub(crate) fn open(&mut self, mode: PlacementMode, now: Instant) {
         self.end_wait(mode);
 
-        // The slot counts as used only if it has states, or if this host has custody of the results of that use.
+        // An earlier use of the slot still counts only if this host has custody. A slot with states is always used.
         let continues_use = self.is_used && self.has_custody();
         self.is_used = continues_use || !self.states.is_empty();
 

@@ -337,7 +337,8 @@ impl Slots {
                 continue;
             }
 
-            // States that fit into no response are dropped. A slot that only misses this response waits for the next.
+            // A slot that alone exceeds `max_bytes` loses its largest states. A slot that does not fit into the rest
+            // of this response waits for the next request.
             state.shrink_to(max_bytes);
             if bytes + state.state_bytes() <= max_bytes {
                 bytes += state.state_bytes();

@@ -83,10 +83,11 @@ impl Host {
         activation
     }
 
-    /// Starts the key's actor, after it has executed the queued deletions of the key's state.
+    /// Executes the queued deletions of the key's state, and then starts the key's actor.
     ///
-    /// Returns `None` if no actor was started. The queued requests then keep waiting if the host may start no actor
-    /// in the slot now, and are refused if the obstacle concerns this key.
+    /// Returns `None` if no actor was started. The queued requests keep waiting if the key already has an actor, or if
+    /// the host may start no actor in the slot now. They are refused if the key's previous actor is still running, if
+    /// no fencing token is left, or if the host is full.
     fn start_actor(
         &mut self,
         slot: Slot,
@@ -227,12 +228,12 @@ impl Host {
         self.warn("a new key was refused", rejection);
     }
 
-    /// Gives the state to a new actor, and sets the flags that say how that state is protected.
+    /// Gives the state to a new actor. With `keep_state`, also decides whether the actor may be unloaded.
     fn set_initial_state(&self, activation: &Activation, slot: Slot, state: Option<HandedState>) {
         if let Some(shared_store) = self.shared_store() {
             let has_changed = shared_store.lock().has_changed(slot, &activation.key);
             activation.starts_untouched.store(!has_changed);
-            // The store keeps the state of an unloaded actor, but a resumed actor must run without requests.
+            // With `resume_after_move`, actors must run without requests, so they are not unloaded.
             if !self.settings.resumes_after_move {
                 activation.unloading.store(Unloading::Allowed);
             }

@@ -133,7 +133,7 @@ impl Host {
     /// Writes a new placement to the lease store, if this host has a change to propose. The first case that applies
     /// determines the change:
     ///
-    /// - A leaving host resigns, with or without a successor.
+    /// - A leaving host resigns, as soon as it has a successor or no longer waits for one.
     /// - A host whose node is barred from work, because it has not found its cluster, withdraws.
     /// - A host that defers to better replicas resigns, but only if it has a successor.
     /// - Any other host lists the hosts that have offers, when it is its turn.

@@ -80,7 +80,7 @@ impl Host {
         let next_deadline = leaving.next_deadline(&self.last_host, now);
 
         // With fenced placement, actors normally stop when the lease store no longer lists this host. They must not
-        // wait for that if the host stays listed on purpose, or if the write takes too long.
+        // wait for that if the host stays listed until it has a successor, or if the write takes too long.
         let must_suspend = self.is_fenced() && (self.awaits_successor(now) || leaving.must_suspend(now));
         if must_suspend {
             self.suspend_actors();
@@ -246,7 +246,8 @@ impl Host {
             return false;
         }
 
-        // An owner without a store never makes this store drop a copy. Its slot is needed until it has fetched it.
+        // An owner without a store never makes this store drop a copy, so this host waits only until that owner has
+        // fetched the slot.
         let is_slot_needed = |slot| {
             if self.has_owner_without_store(slot) {
                 self.slots.has_custody(slot)

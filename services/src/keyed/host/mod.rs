@@ -297,7 +297,7 @@ impl Host {
 /// The host's main loop.
 impl Host {
     /// Performs all pending work: updates the placement, hands off slots, starts and stops actors, and
-    /// enforces timeouts. Each group of steps acts on the results of the groups before it.
+    /// enforces timeouts.
     fn advance(&mut self, ctx: &mut Context<Self>) {
         let Some(node) = self.inner.node.upgrade() else { return ctx.stop() };
         if !node.is_running() || self.permit.presence.is_revoked() {

@@ -182,8 +182,8 @@ impl Host {
 
     /// Checks that this host can queue a request.
     ///
-    /// The caller acts on the first refusal. A redirect therefore comes before the refusals that make the caller
-    /// retry here. The capacity comes last, so that only requests that this host would serve count as overload.
+    /// Returns the first refusal that applies. The capacity is checked last, so only the requests that this host would
+    /// otherwise serve count as overload.
     fn admit(&self, slot: Slot, request: &Incoming, now: Reading) -> Result<(), Refusal> {
         self.check_in_service(now)?;
         self.check_key_is_here(slot, request, now)?;
@@ -196,7 +196,7 @@ impl Host {
         Ok(())
     }
 
-    /// Fails if this host has been taken out of service, or has no lease. It then owns no slots.
+    /// Fails if this host has been taken out of service, or has no lease.
     #[inline]
     fn check_in_service(&self, now: Reading) -> Result<(), Refusal> {
         if self.permit.presence.is_revoked() {
@@ -253,8 +253,8 @@ impl Host {
         !self.slots.is_used(slot) && self.may_miss_hosts()
     }
 
-    /// Returns whether the key's actor is stopping because of a move, but still begins this request. A request in
-    /// progress may be waiting for it.
+    /// Returns whether the key's actor is stopping because of a move, but still begins this request. The actor does
+    /// that because a request in progress may be waiting for a later one.
     fn moving_actor_accepts(&self, slot: Slot, request: &Incoming, now: Reading) -> bool {
         let Some(activation) = self.keys.activation(slot, &request.key) else { return false };
         request.kind != DeleteState::KIND

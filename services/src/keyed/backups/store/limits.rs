@@ -108,7 +108,7 @@ impl Store {
 
         let key = key.clone();
         if entry.has_actor() {
-            // The state stops counting now, and is removed when its actor has stopped.
+            // The state stops counting now. It is removed when its actor has stopped, unless it changes before that.
             let entry = Entry { activity: Activity::Evicted, ..entry.clone() };
             self.edit(slot, |copy| copy.set(&key, Some(entry)));
         } else {

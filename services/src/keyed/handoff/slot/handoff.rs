@@ -58,7 +58,7 @@ impl SlotState {
     ) {
         for owner in self.previous_owners.extract_if(.., |owner| is_over(owner)) {
             // This owner may have had newer states than the owners before it. Without fencing, the order of the
-            // owners is unknown.
+            // owners is unknown, so every copy counts as stale.
             let generation = match mode {
                 PlacementMode::Fenced => owner.period.from,
                 PlacementMode::BestEffort => u64::MAX,
@@ -97,7 +97,7 @@ impl SlotState {
         self.previous_owners.retain(|owner| owner.period.host != *sender);
 
         let is_preferred = if handoff.generation == self.generation {
-            // Within one generation, only a copy loses, and only against states in custody.
+            // Within one generation, the handoff wins, unless it is only a copy and this host has custody.
             handoff.is_fresh || !self.has_custody()
         } else {
             handoff.generation > self.generation

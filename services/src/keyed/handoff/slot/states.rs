@@ -24,8 +24,8 @@ impl SlotState {
         matches!(self.custody, Custody::Held)
     }
 
-    /// Unlike [`has_custody`](Self::has_custody), also covers an open slot, and states that were sent but not
-    /// acknowledged.
+    /// Returns whether this host must report the loss of the slot's states. Unlike [`has_custody`](Self::has_custody),
+    /// this is also true for an open slot, and for states that were sent but not acknowledged.
     pub(super) fn is_responsible(&self) -> bool {
         self.phase == Phase::Open || matches!(self.custody, Custody::Held | Custody::Sent { .. })
     }
