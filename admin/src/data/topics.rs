@@ -133,7 +133,7 @@ impl Status for TopicStatus {
         format!("{:?} {}", self.name, self.kind)
     }
 
-    /// Several members receive the same messages, so a sum would count each message repeatedly.
+    /// Takes the maximum of the message counts, because several members receive the same messages.
     fn merge(&mut self, other: Self) {
         self.subscribers = self.subscribers.saturating_add(other.subscribers);
         self.per_second = self.per_second.max(other.per_second);

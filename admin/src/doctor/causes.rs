@@ -215,8 +215,8 @@ impl Faults {
             // single path blames both ends.
             Kind::Reach => is_any_in(culprits, &self.flapping),
             Kind::Loss => is_any_in(culprits, &self.flapping) || are_all_in(culprits, &self.paused),
-            // A node that joined after the refused member was lost knows only that member's address. A refusal that
-            // names the member is preferred. Such a refusal blames the name, and involves the address.
+            // A node that joined after the refused member was lost can blame only that member's address. Such a finding
+            // is dropped if another refusal blames the member by name, with the address in `involves`.
             Kind::Refused => {
                 let blames_address = finding.involves.is_empty();
                 blames_address && are_all_in(culprits, &self.named_refused_hosts)

@@ -126,7 +126,7 @@ pub(super) fn missed_by_this_node(
     for mut located in reported {
         match (&located.finding.about, located.finding.culprits.as_deref()) {
             (Kind::Flapping, Some([name])) => {
-                // One report suffices for this node, which cannot observe its own crash loop.
+                // If the flapping member is this node, one report suffices, because it cannot observe its own crashes.
                 let is_credible = name == view.local().name() || flapping.contains(name);
                 if is_credible && !already_blamed.contains(name) {
                     missed.push(located);
@@ -198,7 +198,8 @@ fn flapping_members(node: &Cluster, view: &View) -> Vec<Finding> {
 fn own_probation_finding(node: &Cluster, view: &View) -> Option<Finding> {
     let description = describe_own_probation(node)?;
     let name = view.local().name();
-    // The peers refuse this node's requests for their reports. Involving them keeps them from being blamed for that.
+    // The peers refuse this node's requests for their reports. `doctor` does not report the peers as unresponsive if
+    // this finding involves them.
     let peers: Vec<_> = view.alive().map(|member| member.name()).filter(|peer| *peer != name).collect();
     Some(finding(Kind::Probation, format!("{name} is {description}")).blaming(&[name]).involving(&peers))
 }

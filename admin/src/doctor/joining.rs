@@ -126,6 +126,7 @@ pub(super) fn keep_one_cause(findings: &mut Vec<Located>) {
         .max_by_key(|finding| finding.involves.len());
     let Some(mismatch) = largest_mismatch.cloned() else { return };
 
+    // The group consists of the members that the mismatch involves, which are the side that has reported it.
     findings.retain(|Located { node, finding }| {
         let is_from_group = mismatch.involves.contains(node);
         if !is_from_group {

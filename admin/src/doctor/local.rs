@@ -31,8 +31,8 @@ const ISOLATION_THRESHOLD: Duration = Duration::from_secs(3);
 /// timeout leaves time for that retransmission.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Records a periodic tick, which shows that the process is not paused, and whether the node is isolated. Returns `true`
-/// if it is time to call [`check`] again.
+/// Records a periodic tick, which shows that the process is not paused. Also records whether the node is isolated.
+/// Returns `true` if it is time to call [`check`] again.
 pub(crate) fn tick(admin: &AdminState) -> bool {
     if isolated_for(admin).is_some() {
         admin.recent().record_isolation(now());
@@ -48,6 +48,7 @@ fn isolated_for(admin: &AdminState) -> Option<Duration> {
         return None;
     }
 
+    // `is_in_touch` is always true for a node without live peers, so that case needs its own test.
     let has_lost_all_peers = view.count(MemberState::Dead) > 1 && view.alive_count() == 1;
     let is_isolated = has_lost_all_peers || !admin.node.is_in_touch();
     is_isolated.then_some(silence)

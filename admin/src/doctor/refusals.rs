@@ -1,7 +1,7 @@
 //! Findings about peers whose traffic this node refuses.
 //!
-//! A refused peer has a port if it sent datagrams, and none if it opened a TCP stream. Its name is often unknown, and is
-//! then inferred from its address.
+//! A refused peer has no port if only its TCP streams were refused. If the peer has not sent its name, the name is
+//! inferred from its address.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

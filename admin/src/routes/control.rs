@@ -110,8 +110,8 @@ pub(super) async fn drain(admin: Data<AdminState>, request: Json<Drained>) -> Ro
     respond(&admin, json!({ "drained": is_drained, "tags": local_tags(&admin), "saved": is_saved }))
 }
 
-/// Begins or ends the drain, and then saves it in the rejoin file and with the application's tags. Returns `false` if
-/// the node has neither of these.
+/// Begins or ends the drain, and then saves it next to the rejoin file and with the application's tags. Returns `false`
+/// if the node has neither of these.
 async fn set_drain_and_save(admin: &AdminState, is_drained: bool) -> Result<bool, Refused> {
     let other_tag_changes = Vec::new();
     change_tags(&admin.node, other_tag_changes, Some(is_drained)).await?;
@@ -193,7 +193,7 @@ async fn change_tags_and_save(admin: &AdminState, changes: TagChanges) -> Result
     let drain = changes.drain();
     change_tags(&admin.node, changes.into_new_values(), drain).await?;
 
-    // The rejoin file stores only the drain. The tags are saved even if that file cannot be written.
+    // Only the drain is saved next to the rejoin file. The tags are saved even if that fails.
     let rejoin_file_outcome = if drain.is_some() { save_drain(&admin.node).await } else { Ok(false) };
     let tags_outcome = save_tags(admin).await;
 

@@ -208,7 +208,7 @@ fn member_json(
     object["loss"] = json!(stats.map(|stats| (stats.loss * 100.0).round() / 100.0));
 
     let history = admin.node.why(name);
-    // A dead member without a history died before this node restarted, and its versions were not stored.
+    // The versions of a member that died before this node restarted are not stored. Such a member has no history.
     let has_versions = member.state != MemberState::Dead || history.is_some();
     object["version"] = if has_versions { json!(version::release_of(view, member)) } else { Value::Null };
     object["wire_version"] =

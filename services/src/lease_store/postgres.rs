@@ -307,7 +307,8 @@ fn read_options(connection_string: &str) -> io::Result<Options> {
         )));
     }
 
-    // Adopting libpq's rule could make the replicas of two releases use different servers, so this only warns.
+    // This is only a warning. Using the last host, as libpq does, could make the replicas of two releases use different
+    // servers.
     if options.repeats_host {
         tracing::warn!(
             "the PostgreSQL connection string sets the host twice; the lease store tries the first host \

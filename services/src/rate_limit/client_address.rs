@@ -285,8 +285,9 @@ impl ClientAddress {
         Some(address.to_canonical())
     }
 
-    /// Returns the /64 network of an address. A NAT64 translator maps all IPv4 clients into one such network, so the key
-    /// of a translated address is the IPv4 address in its last 32 bits, or the whole address if that position varies.
+    /// Returns the /64 network of an address. A NAT64 translator maps all IPv4 clients into one such network, so the
+    /// key of a translated address is the IPv4 address in its last 32 bits. If the position of the IPv4 address varies,
+    /// the key is the whole address.
     fn ipv6_key(&self, address: Ipv6Addr) -> String {
         let bits = address.to_bits();
         let shares_96_bits = |prefix: Ipv6Addr| prefix.to_bits() >> 32 == bits >> 32;

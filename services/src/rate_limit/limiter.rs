@@ -94,8 +94,9 @@ impl RateLimiter {
             (owners.of(check.slot).cloned(), owners.orphaned_until(check.slot))
         };
 
-        // The successor of a crashed owner may not know yet what the replicas have allowed from their shares. A request
-        // for an orphaned slot must therefore fit into the share first, and is then decided as usual.
+        // The successor of a crashed owner may not know yet what the replicas have allowed from their shares. With
+        // `Fallback::Share`, a request for an orphaned slot must therefore fit into the share first, and is then
+        // decided as usual.
         let is_orphaned = orphaned_until.is_some_and(|end| began < end);
         let keeps_to_share = is_orphaned && state.settings.rules.fallback == Fallback::Share;
         let share_decision = keeps_to_share.then(|| self.take_share(check));
@@ -115,8 +116,8 @@ impl RateLimiter {
             shard.charges.debt(check.key, began) > 0
         };
 
-        // An owner that has not received the key's charges yet would allow the same requests again. Neither precaution
-        // is needed for a request that the share has already allowed.
+        // An owner that has not received the key's charges yet would allow the same requests again, so this replica
+        // decides alone. That is unnecessary if the share has already allowed the request.
         let is_allowed_by_share = share_decision.is_some();
         if !is_allowed_by_share && (has_charges || !self.is_safe_to_ask(&owner, check, began).await) {
             return self.fall_back(check, None);
@@ -150,7 +151,8 @@ impl RateLimiter {
         !state.shard(slot).allows_alone(state.settings.rules, hosts, key, cost, state.now())
     }
 
-    /// Decides for a slot of this replica. A new host asks the slot's previous owner first, which may still have the debts.
+    /// Decides for a slot of this replica. A new host asks the slot's previous owner first, which may still have the
+    /// debts.
     async fn decide_as_owner(&self, check: Check, began: Nanos) -> Decision {
         let state = &self.0.state;
         let predecessor = state.owners().predecessor(check.slot, began).cloned();

@@ -45,7 +45,7 @@ pub(super) fn hosts(state: &State, name: &str) -> Vec<NodeId> {
 
 /// Returns the number under which all replicas serve the limiter `name`.
 pub(super) fn handler_number(name: &str) -> u64 {
-    // The number 0 selects the handler that has no number.
+    // The number 0 is reserved for the handler that `Cluster::serve` registers.
     hash(name).max(1)
 }
 

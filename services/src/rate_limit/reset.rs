@@ -68,7 +68,7 @@ impl RateLimiter {
         let reset = Reset { slot: slot_of(key), key: key_id(key) };
         self.0.state.reset(reset);
 
-        // The hosts own the keys. An ineligible replica, such as a drained one, owns none, but can still receive requests.
+        // An ineligible replica, such as a drained one, owns no keys, but can still receive requests.
         let (hosts, ineligible) = {
             let registry = inner.read();
             let ineligible: SortedSet<_> = eligibility::ineligible_nodes(&registry).cloned().collect();

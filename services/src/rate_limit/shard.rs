@@ -164,8 +164,9 @@ impl Shard {
     fn charges_to_merge(&self, rules: Rules, now: Nanos) -> (Vec<Debt>, Vec<Debt>) {
         let unscale = |debt: Debt| Debt { amount: debt.amount / self.charge_scale, ..debt };
         let charges = self.charges.debts(now).map(unscale).collect();
-        // `merge` adds charges, but takes the maximum of debts. A sum can count a request twice after a late answer or a
-        // repeated transfer. The fallbacks with a whole burst exist to avoid refusals, so their charges go as debts.
+        // `merge` adds charges, but takes the maximum of debts. A sum can count a request twice after a late answer or
+        // a repeated transfer. The fallbacks with a whole burst must avoid refusals, so their charges are passed as
+        // debts.
         if rules.fallback.has_whole_burst() { (charges, Vec::new()) } else { (Vec::new(), charges) }
     }
 

@@ -139,7 +139,7 @@ impl State {
         shard.recover(self.settings.rules, self.now());
     }
 
-    /// Increments one of the [`Counters`]. The first count wakes the upkeep task, which moves it to the metrics.
+    /// Increments one of the [`Counters`]. If the counter was zero, wakes the upkeep task, which updates the metrics.
     pub(super) fn count(&self, counter: &AtomicU64) {
         if counter.fetch_add(1, Relaxed) == 0 {
             self.needs_sweep.notify_one();

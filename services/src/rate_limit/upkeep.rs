@@ -182,7 +182,7 @@ impl Upkeep {
         self.state.is_closing.store(is_closing, Relaxed);
 
         let should_offer = !is_closing && !self.is_outranked(&inner, &node);
-        // After the end, an offer of this node belongs to a new limiter of the same name, and must not be withdrawn.
+        // Once `has_ended` is set, any offer belongs to a new limiter of the same name, and must not be withdrawn.
         let own_offer = if *has_ended { None } else { owners::own_offer(&inner.read(), &self.state.name) };
         *has_ended = is_stopped;
         let offer_result = self.update_offer(&inner, own_offer, should_offer);
@@ -282,8 +282,8 @@ impl Upkeep {
         self.state.has_transfers.notified().await;
     }
 
-    /// Returns the slots that have debts or charges for another owner, by owner. In the slots that this replica owns, the
-    /// charges need no transfer, so this adds them to the debts.
+    /// Returns the slots that have debts or charges for another owner, by owner. Also adds the charges to the debts in
+    /// the slots that this replica owns, because those charges need no transfer.
     fn due_transfers(&self) -> SlotsByOwner {
         let mut by_owner = SlotsByOwner::default();
         for slot in self.state.used_slots() {
@@ -303,7 +303,7 @@ impl Upkeep {
         by_owner
     }
 
-    /// Sends the usage in `slots` to their owner, in batches. Stops at the first failure, and the remaining slots stay due.
+    /// Sends the usage in `slots` to their owner, in batches. After a failure, the remaining slots stay due.
     async fn transfer_to(&self, owner: &Peer, mut slots: &[u16]) {
         let rules = self.state.settings.rules;
         while !slots.is_empty() {
@@ -340,7 +340,7 @@ impl Upkeep {
             has_peers && now() < successor_deadline && self.own_keys() > 0
         };
 
-        // `keep_transferring` sends the debts. This loop only wakes it, until nothing is left.
+        // `keep_transferring` sends the debts. This loop updates the owners and wakes it, until nothing is left.
         let all_transferred = async {
             while self.follow_hosts().is_ok() && (has_transfers() || awaits_successor()) {
                 self.state.has_transfers.notify_one();

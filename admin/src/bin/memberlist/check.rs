@@ -61,7 +61,7 @@ fn check_node(settings: Settings, problems: &mut Problems) -> Option<String> {
             field if addresses.depends_on_network(field) => {
                 effect = Some(format!("fail to start on this host: {why}"));
             }
-            // The remaining errors are problems. These fields have other names in the settings file.
+            // The remaining errors are problems, each under the name that its field has in the settings file.
             "meta" => problems.add("tags", why),
             field @ ("cidrs_allowed" | "gossip_verify_incoming") => {
                 problems.add(&format!("cluster.{field}"), why);

@@ -56,7 +56,7 @@ impl Server {
 
         let authority = url.authority()?.to_string();
         let host = url.host()?;
-        // An authority with a user name does not start with the host, and is rejected.
+        // Only a port may accompany the host, so a URL with credentials is rejected.
         let port = match authority.strip_prefix(host)? {
             "" => HTTPS_PORT,
             after_host => after_host.strip_prefix(':')?.parse().ok()?,

@@ -242,7 +242,8 @@ impl Parsed {
             _ => Host::Tcp(address?.to_string()),
         };
 
-        // Unless each server has its own port, the last port applies. `?port=` thus overrides that of a URL's only host.
+        // Unless each server has its own port, the last port applies. `?port=` therefore overrides the port of a URL's
+        // only host.
         let has_port_per_server = self.ports.len() == server_count;
         let port = if has_port_per_server { self.ports.get(index) } else { self.ports.last() };
         Some(Server { host, address, port: port.copied().unwrap_or(DEFAULT_PORT) })

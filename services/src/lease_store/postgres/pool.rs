@@ -155,8 +155,8 @@ impl Pool {
         }
 
         self.close_idle();
-        // The statement continues on the spare permit, if that is free, so that another call can use its slot. The permit
-        // is held until this function returns.
+        // If the spare permit is free, the statement gives up its slot to another call. The permit is held until this
+        // function returns.
         let spare_permit = self.spare.try_acquire();
         if spare_permit.is_ok() {
             *slot = None;

@@ -50,8 +50,8 @@ pub(super) fn split(text: &str) -> Result<Vec<Pair>, String> {
         pairs
     };
 
-    // If a `password=` option is not escaped, its rest can look like further options. A password before a URL's `@` has
-    // a known end, and is not marked.
+    // If a `password=` option is not escaped, its rest can look like further options. For a password in a URL's
+    // credentials, `split_query` marks the options instead.
     let password_index = pairs.iter().position(|pair| pair.key == "password" && pair.may_be_secret);
     if let Some(index) = password_index {
         for pair in &mut pairs[index..] {
@@ -240,7 +240,7 @@ fn has_swallowed_options(pair: &Pair, has_host: bool) -> bool {
         }
         "hostaddr" | "port" => true,
         "password" => false,
-        // Other values may contain a semicolon, so only a missing host suggests that one has swallowed it.
+        // Other values may contain a semicolon. If the string has no host, the host is probably part of this value.
         _ => !has_host,
     }
 }

@@ -61,7 +61,7 @@ impl ServerCertVerifier for Verifier {
             verify_server_cert_signed_by_trust_anchor(&parsed, &trust.roots, intermediates, now, algorithms)?;
         }
 
-        // rustls checks only the alternative names, but libpq also accepts a common name.
+        // rustls checks only the alternative names. If there are none, libpq accepts the common name.
         if self.checks_name && !is_named_by_common_name(certificate, &name.to_str()) {
             let parsed = ParsedCertificate::try_from(certificate)?;
             verify_server_name(&parsed, name)?;

@@ -13,11 +13,11 @@ use crate::rate_limit::messages::{TRANSFER_TIMEOUT, Transfer};
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
 impl Upkeep {
-    /// Sends an empty message to each new owner at once, and to all owners in each round. Never returns, and needs no
-    /// timer while no peer owns keys.
+    /// Sends an empty transfer to each new owner immediately, and to all owners after each [`KEEPALIVE_INTERVAL`].
+    /// Never returns, and needs no timer while no peer is a host.
     pub(super) async fn keep_links_open(&self) {
         let keepalive = Transfer::empty(self.state.settings.rules.limit);
-        // The peers that have had their message in this round.
+        // The peers that have been contacted in this round.
         let mut contacted = Vec::new();
         let mut next_round = Instant::now() + KEEPALIVE_INTERVAL;
         loop {

@@ -32,7 +32,7 @@ impl Upkeep {
         }
     }
 
-    /// Marks the slots as recovered if their owner accepts an empty transfer in time. Otherwise, schedules another probe.
+    /// Marks the slots as recovered if their owner accepts an empty transfer in time, or else schedules another probe.
     async fn probe(&self, owner: &Peer, slots: &[u16]) {
         let settings = self.state.settings;
         let probe = Transfer::empty(settings.rules.limit);

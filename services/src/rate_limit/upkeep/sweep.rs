@@ -27,6 +27,7 @@ impl Upkeep {
 
             let (keys, forgotten) = self.sweep_slots(first..first + SWEPT_SLOTS);
             if self.is_stopped() {
+                // The metrics of a stopped limiter show no keys.
                 self.report(0, forgotten);
                 return;
             }
@@ -41,8 +42,8 @@ impl Upkeep {
         }
     }
 
-    /// Drops the repaid keys of the `swept` slots, and marks empty slots as unused. Returns the numbers of stored and of
-    /// newly forgotten keys in all slots.
+    /// Drops the repaid keys of the `swept` slots, and marks empty slots as unused. Returns the numbers of stored and
+    /// of newly forgotten keys in all slots.
     fn sweep_slots(&self, swept: Range<u16>) -> (u64, u64) {
         let now = self.state.now();
         let mut keys = 0;

@@ -233,7 +233,7 @@ pub(super) fn describe_suspicions(name: &str, response: &Value) -> String {
         details.push(describe_outcome(&suspicion["outcome"]));
     }
 
-    // The history records no return, so it would otherwise end with the death or the leave of a live member.
+    // The history does not record that a member has returned, so the output would end with its death or its leave.
     let was_gone =
         details.last().is_some_and(|line| line.contains("declared dead") || line.contains("has left"));
     if was_gone && member["state"] == "alive" {
