@@ -1,18 +1,28 @@
 //! Interprets the result of a dial, which is a ping over a new stream (a TCP connection).
 //!
-//! The meaning of a result depends on the route to the member, and on whether the member has just closed a
-//! [watched](super::watch) connection with a FIN:
+//! A [`DialOutcome`] leads to a [`Finding`]. The finding depends on the [`Route`] to the member, and on whether
+//! the member has just closed a [watched](super::watch) connection with a FIN. The first matching row applies:
 //!
-//! | result | direct route | through a proxy |
+//! | outcome | condition | finding |
 //! |---|---|---|
-//! | ICMP error, or no response | the host is unreachable | the host is unreachable |
-//! | refused | the process has exited; without UDP, only after a FIN | the host is unreachable |
-//! | accepted, then closed | the process has exited, after a FIN and with UDP | the same; otherwise the host is unreachable |
-//! | accepted, then no ack | the process is stalled | the host is unreachable |
+//! | `Answered` | always | `Alive` |
+//! | `HostUnreachable` | always | `Unreachable` |
+//! | `Unanswered` | always | `Inconclusive` |
+//! | `Refused` | through a proxy | `Unreachable` |
+//! | `Refused` | with UDP | `Refused` (the process has exited) |
+//! | `Refused` | after a FIN | `UnconfirmableExit` |
+//! | `Refused` | otherwise | `Unreachable` |
+//! | `Closed` | after a FIN, and with UDP | `UnconfirmableExit` |
+//! | `Closed` | after a FIN, or through a proxy | `Unreachable` |
+//! | `Closed` | otherwise | `Inconclusive` |
 //!
-//! A proxy accepts connections on behalf of a host that is down, and refuses them while it restarts. Without
-//! UDP, a proxy restart cannot be distinguished from a crash. The member therefore counts as unreachable,
-//! which gives it [`frozen_host_limit`](crate::config::Config::frozen_host_limit) to return.
+//! A dial is *pending* from its start until it is known to have reached the member's host. A pending dial is
+//! evidence that the host is unreachable, so a dial that ends with `Unreachable` stays pending.
+//!
+//! A proxy accepts connections on behalf of a host that is down, so a dial that it accepts also stays pending.
+//! A proxy refuses connections while it restarts, and without UDP that cannot be distinguished from a crash.
+//! The member therefore counts as unreachable, which gives it
+//! [`frozen_host_limit`](crate::config::Config::frozen_host_limit) to return.
 
 use std::time::{Duration, Instant};
 
@@ -86,7 +96,6 @@ fn interpret(outcome: DialOutcome, route: Route, after_fin: bool) -> Finding {
     match outcome {
         DialOutcome::Answered => Finding::Alive,
         DialOutcome::HostUnreachable => Finding::Unreachable,
-        // The table's "no response" is a dial that is still pending. This dial has already ended.
         DialOutcome::Unanswered => Finding::Inconclusive,
 
         DialOutcome::Refused if route.is_proxied => Finding::Unreachable,
@@ -137,8 +146,8 @@ impl Detector {
         let target = self.dial_target(seq, expected).ok_or(ProbeDropReason::UnknownSequence)?;
 
         let finding = self.evaluate_dial(target, outcome, route, now);
-        // A dial that stays pending counts as evidence of an unreachable host. Unless that is the finding,
-        // mark the dial as no longer pending, even if the connection was refused.
+        // "Pending" means that the dial has not reached the host, so `Unreachable` leaves it pending. Every
+        // other finding, even a refusal, counts as having reached the host.
         if finding != Finding::Unreachable {
             self.stream_connected(seq);
         }
@@ -232,7 +241,7 @@ impl Detector {
             Finding::Refused => round.on_exit(finding, nack_delay / 2, now),
             // The helpers will see no refusal, so wait until their nacks have had time to arrive.
             Finding::UnconfirmableExit => round.on_exit(finding, nack_delay + ack_timeout, now),
-            // A round treats an unreachable host like a connection attempt that is still pending.
+            // The dial has ended without reaching the host, which the round records as pending.
             Finding::Unreachable => round.is_dial_pending = true,
             Finding::Alive | Finding::Inconclusive => {}
         }

@@ -5,6 +5,20 @@
 //! final reminders, are sent just before the deadline.
 //!
 //! A suspicion is called silent if enough members have found the suspect's host unreachable.
+//!
+//! For example, with the LAN preset (probe interval 1 s, nack delay 0.4 s), a suspicion that starts at 0 s and
+//! has its deadline at 8 s gets reminders at these times:
+//!
+//! | case | earlier reminders | final reminders |
+//! |---|---|---|
+//! | silent, and this node is an accuser | 7.6 | 7.8, 7.9 |
+//! | silent, and this node is no accuser | none | 7.8, 7.9 |
+//! | not silent, and this node is the only accuser | 1, 2, 4, 6, 7 | 7.8, 7.9 |
+//! | not silent, and other nodes are accusers | 6, 7 | 7.8, 7.9 |
+//!
+//! `schedule_first_reminder` chooses the first time in a row. Each reminder then schedules the next one with
+//! `next_reminder_time`, which leaves the last column to `next_final_reminder_time`. If the reminder for 7.8 s
+//! is sent only at 7.95 s, `extend_for_final_reminders` moves the deadline to 8.15 s, so that both still fit.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -207,9 +221,10 @@ impl Suspicions {
         change(&mut running.suspicion);
         self.deadlines.set(name.clone(), running.deadline());
 
-        // The first reminder is timed from the deadline, which may have moved. Keep the schedule if the final
-        // reminders have started. Also keep it if this node is the only accuser, because the reminders are
-        // then timed from the start. A suspicion that has just become silent always gets a new schedule.
+        // Schedule the reminders anew in two cases:
+        // - The suspicion has just become silent, and silent suspicions have a different schedule.
+        // - A regular reminder is waiting, and other nodes are accusers. The reminder is then timed from the
+        //   deadline, which may have moved.
         let has_become_silent = !was_silent && running.suspicion.is_silent();
         let has_regular_reminder =
             !running.have_final_reminders_started() && self.reminders.get(name).is_some();
@@ -275,8 +290,9 @@ impl Suspicions {
         }
     }
 
-    /// If the final reminders to the suspect are about to start, extends the suspicion's deadline and returns
-    /// `true`. The extension gives the suspect time to respond even if the reminders are sent late.
+    /// Marks the final reminders as started once the deadline is at most one nack delay away, and returns
+    /// whether this call has done so. If less than half a nack delay is left, extends the deadline to that much,
+    /// so that the suspect has time to respond even to late reminders.
     fn extend_for_final_reminders(&mut self, name: &Name, now: Instant) -> bool {
         let Some(running) = self.running.get_mut(name) else { return false };
         let are_starting = !running.have_final_reminders_started()
