@@ -40,7 +40,7 @@ const FULL_WINDOW_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// A feed with its message type erased, as its pump uses it.
 pub(super) trait Feed: Send {
-    /// Sends the results of completed requests to the requesters. Each pass of the pump begins with this call.
+    /// Begins a pass: sends the results of completed requests to the requesters, and ends the previous batch.
     fn collect(&mut self);
 
     /// Passes messages to the actor, as long as their arrival numbers do not exceed `max_arrival`.
@@ -95,8 +95,9 @@ pub(super) struct HandlerFeed<T: Handled> {
     results: Results<T>,
     /// Total size of `taken` and of the requests in flight, in bytes.
     held_bytes: usize,
-    /// The number of messages that have been taken from the queue, and not yet reported as finished.
-    unreported: usize,
+    /// The number of messages that have been taken from the queue, and not yet reported to it as finished.
+    /// `take_from_queue` raises this number, and `report_progress` lowers it.
+    outstanding: usize,
     /// Whether the current pass has forwarded a message.
     has_forwarded: bool,
     /// Whether a request has failed since the last check that the actor is running.
@@ -117,14 +118,15 @@ impl<T: Handled> Feed for HandlerFeed<T> {
     fn collect(&mut self) {
         let Self { window, results, held_bytes, has_failed, .. } = self;
 
-        // The closure sees every ended message, and selects those that `results` must process.
+        // The closure does the accounting, because only it sees every ended message. `ended` omits the usual case, a
+        // successful one-way message that needs no further work.
         let mut has_succeeded = false;
         let ended = window.take_ended(|context, result| {
             *held_bytes -= context.size();
             *has_failed |= result.is_err();
             has_succeeded |= result.is_ok();
 
-            // Select only the messages that leave something to report, drop or send.
+            // Include the message in `ended` if it leaves something to report, drop or send.
             result.is_err() || needs_drop::<T::Result>() || context.needs_ending()
         });
         for (context, result) in ended {
@@ -141,18 +143,19 @@ impl<T: Handled> Feed for HandlerFeed<T> {
         results.report_lost();
         results.check_responses(&self.waker);
 
-        // A new pass begins.
+        // The batch is reset here, because `collect` runs once in a pass, whereas `forward` may run several times.
         self.has_forwarded = false;
         self.batch_left = 0;
     }
 
     fn forward(&mut self, max_arrival: u64) -> FeedStatus {
-        let unreported_before = self.unreported;
+        let outstanding_before = self.outstanding;
         let mut status = self.fill_window(max_arrival);
 
         // After a failure, check whether the actor still runs. A supervised actor may restart after a panic, but a
         // stopped actor never runs again, so its queue is abandoned.
         if std::mem::take(&mut self.has_failed) {
+            // `collect` has reported the earlier losses, but `fill_window` may have added more.
             self.results.report_lost();
             if !self.queue.target.connected() {
                 self.abandon();
@@ -160,10 +163,11 @@ impl<T: Handled> Feed for HandlerFeed<T> {
                 status = self.fill_window(max_arrival);
             }
         }
+
+        // Send the calls that `fill_window` has pushed. `abandon` leaves them in the window, so this is always needed.
         self.window.flush(&self.queue.target);
 
-        // `unreported` has grown by each message that `fill_window` has taken from the queue.
-        let newly_taken = self.unreported - unreported_before;
+        let newly_taken = self.outstanding - outstanding_before;
         let unfinished = self.taken.len() + self.window.in_flight();
         self.report_progress(newly_taken, unfinished);
 
@@ -214,7 +218,7 @@ impl<T: Handled> HandlerFeed<T> {
             window,
             waker,
             held_bytes: 0,
-            unreported: 0,
+            outstanding: 0,
             has_forwarded: false,
             has_failed: false,
             batch_size: BatchSize::default(),
@@ -233,16 +237,18 @@ impl<T: Handled> HandlerFeed<T> {
     fn fill_window(&mut self, max_arrival: u64) -> FeedStatus {
         let shared_slots = self.window.shared_slots();
 
-        // Consecutive messages share one lock and one clock reading. Both are given up whenever application code runs,
-        // because that code could block the expiry task, and makes the reading stale.
+        // Consecutive messages share one lock. It is released before application code runs, because that code could
+        // otherwise block the expiry task.
         let mut slots_guard = None;
-        // While this is set, a request with a later deadline is admitted without another clock reading.
-        let mut admits_all_after = None;
+        // Consecutive requests share one clock reading: a deadline after this time needs no call to `admit`. It is
+        // cleared before application code runs, because that code makes the reading stale.
+        let mut cached_threshold = None;
 
         let not_taken = loop {
-            if let Some(status) = self.prepare_next_message(max_arrival) {
-                return status;
+            if let Some(reason_to_wait) = self.prepare_next_message(max_arrival) {
+                return reason_to_wait;
             }
+            // Now either `taken` is empty, or the batch has room for its first message.
             let Some(message) = self.taken.pop() else {
                 match self.take_from_queue() {
                     Ok(()) => continue,
@@ -253,13 +259,14 @@ impl<T: Handled> HandlerFeed<T> {
             // A request may start until its deadline, unless the admission sets an earlier time.
             let mut start_by = message.context.deadline;
             if let Some(deadline) = start_by
-                && admits_all_after.is_none_or(|threshold| deadline <= threshold)
+                && cached_threshold.is_none_or(|threshold| deadline <= threshold)
             {
-                admits_all_after = None;
+                cached_threshold = None;
                 match self.admit(&message.context, deadline) {
-                    Admission::AllAfter(threshold) => admits_all_after = Some(threshold),
+                    Admission::AllAfter(threshold) => cached_threshold = Some(threshold),
                     Admission::StartBy(latest_start) => start_by = Some(latest_start),
                     Admission::Expired => {
+                        // Dropping the message runs application code. The threshold is already cleared.
                         slots_guard = None;
                         self.drop_expired(message);
                         continue;
@@ -271,11 +278,13 @@ impl<T: Handled> HandlerFeed<T> {
             let slots = slots_guard.get_or_insert_with(|| shared_slots.lock());
             let already_ended = self.window.push(slots, &self.queue.target, msg, start_by, context);
             self.has_forwarded = true;
+            // `prepare_next_message` has ensured that this is at least 1.
             self.batch_left -= 1;
 
             if let Some((context, result)) = already_ended {
+                // Encoding or dropping the result runs application code.
                 slots_guard = None;
-                admits_all_after = None;
+                cached_threshold = None;
                 self.end_immediately(context, result);
             }
         };
@@ -288,8 +297,9 @@ impl<T: Handled> HandlerFeed<T> {
         }
     }
 
-    /// Makes room in this pass's batch for the next message in `taken`, by beginning the batch if necessary. If that
-    /// message must wait, returns the reason. Returns `None` if it may be forwarded, or if `taken` is empty.
+    /// Returns the reason why the first message in `taken` must wait, if there is such a message and it must wait.
+    ///
+    /// For a message that need not wait, ensures that `batch_left` is at least 1, by beginning the batch if necessary.
     #[inline(always)]
     fn prepare_next_message(&mut self, max_arrival: u64) -> Option<FeedStatus> {
         let (message, _) = self.taken.front()?;
@@ -317,7 +327,7 @@ impl<T: Handled> HandlerFeed<T> {
     fn take_from_queue(&mut self) -> Result<(), NotTaken> {
         let free_slots = self.window.free_slots().saturating_sub(self.results.held_slots);
         self.held_bytes = self.queue.take(&mut self.taken, free_slots, self.held_bytes)?;
-        self.unreported += self.taken.len();
+        self.outstanding += self.taken.len();
         Ok(())
     }
 
@@ -363,8 +373,8 @@ impl<T: Handled> HandlerFeed<T> {
     /// Reports the messages that have finished since the last call, and updates the handler's progress.
     #[inline]
     fn report_progress(&mut self, newly_taken: usize, unfinished: usize) {
-        let finished = self.unreported - unfinished;
-        self.unreported = unfinished;
+        let finished = self.outstanding - unfinished;
+        self.outstanding = unfinished;
         self.queue.finish(finished);
 
         let is_active = newly_taken > 0 || finished > 0 || self.has_forwarded || !self.taken.is_empty();
@@ -453,6 +463,6 @@ impl<T: Handled> Drop for HandlerFeed<T> {
         if !is_node_closing {
             self.queue.report_lost(lost);
         }
-        self.queue.finish(self.unreported);
+        self.queue.finish(self.outstanding);
     }
 }

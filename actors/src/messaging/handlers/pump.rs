@@ -44,16 +44,17 @@ pub(super) struct Pump {
     wakeups: Arc<WokenFeeds>,
     new_feeds: Arc<NewFeeds>,
     feeds: SortedMap<FeedId, Box<dyn Feed>>,
-    /// The feeds that take part in the next pass.
-    woken: Vec<FeedId>,
+    /// The feeds that wait to enter `by_arrival`: those that have been woken, and those that a pass has deferred to the
+    /// next pass. Each pass empties this list before it forwards messages.
+    scheduled: Vec<FeedId>,
     /// The feeds that take part in the current pass, by the arrival number of their next message.
     by_arrival: BinaryHeap<Reverse<(u64, FeedId)>>,
     /// The closed feeds that are at their limit. If the actor registers for the same KIND again, the new feed must not
-    /// overtake them.
+    /// overtake them. This list only holds back other feeds, and does not make a feed run.
     draining: Vec<DrainingFeed>,
     knows_actor_thread: bool,
-    /// Measures [`FIRST_RESULT_TIMEOUT`], from the first time that the pump waits for the actor.
-    first_result_timeout: Option<Pin<Box<Sleep>>>,
+    /// Measures [`FIRST_RESULT_TIMEOUT`] once, from the first time that the pump waits for the actor.
+    first_result_timer: Option<Pin<Box<Sleep>>>,
 }
 
 struct DrainingFeed {
@@ -78,11 +79,11 @@ impl Pump {
             wakeups,
             new_feeds,
             feeds: SortedMap::new(),
-            woken: Vec::new(),
+            scheduled: Vec::new(),
             by_arrival: BinaryHeap::new(),
             draining: Vec::new(),
             knows_actor_thread: false,
-            first_result_timeout: None,
+            first_result_timer: None,
         }
     }
 
@@ -112,14 +113,14 @@ impl Pump {
         poll_fn(|cx| relay.wakeups.poll_relay(cx)).await;
     }
 
-    /// Makes one pass over the woken feeds.
+    /// Makes one pass over the feeds that have been woken, or that the previous pass has deferred.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<PumpExit> {
         // A message that arrives after this point must wait for the next pass, because the sender's previous
         // message may be in a feed that is woken too late for this pass.
         let latest_arrival = self.core.intake.latest_arrival();
         self.take_woken_feeds(cx);
 
-        for id in &self.woken {
+        for id in &self.scheduled {
             if let Some(feed) = self.feeds.get_mut(id) {
                 feed.collect();
             }
@@ -129,27 +130,29 @@ impl Pump {
         }
 
         // A draining feed that takes part in this pass is listed again if it is still at its limit.
-        self.draining.retain(|feed| self.woken.binary_search(&feed.id).is_err());
+        self.draining.retain(|feed| self.scheduled.binary_search(&feed.id).is_err());
 
+        // Move all scheduled feeds into this pass. From here on, `scheduled` gathers the feeds for the next pass.
+        //
         // The arrival numbers of the feeds' next messages are not known yet. Entering each feed with the number 0 makes
         // it report its real number, as `FeedStatus::Later`, before any message is forwarded.
-        self.by_arrival.extend(self.woken.drain(..).map(|id| Reverse((0, id))));
+        self.by_arrival.extend(self.scheduled.drain(..).map(|id| Reverse((0, id))));
         let forwarded = self.forward_in_order(latest_arrival, cx);
 
         // If the pass has ended early, its remaining feeds take part in the next pass.
-        self.woken.extend(self.by_arrival.drain().map(|Reverse((_, id))| id));
+        self.scheduled.extend(self.by_arrival.drain().map(|Reverse((_, id))| id));
         forwarded.map(|()| PumpExit::Finished)
     }
 
-    /// Adds the feeds that have been woken to `self.woken`, which is then sorted. Adopts the new feeds if one of them
+    /// Adds the feeds that have been woken to `scheduled`, which is then sorted. Adopts the new feeds if one of them
     /// has been woken.
     #[inline]
     fn take_woken_feeds(&mut self, cx: &Context<'_>) {
-        self.wakeups.take(&mut self.woken, cx);
-        self.woken.sort_unstable();
-        self.woken.dedup();
+        self.wakeups.take(&mut self.scheduled, cx);
+        self.scheduled.sort_unstable();
+        self.scheduled.dedup();
 
-        let has_unknown_feed = self.woken.iter().any(|id| !self.feeds.contains_key(id));
+        let has_unknown_feed = self.scheduled.iter().any(|id| !self.feeds.contains_key(id));
         if has_unknown_feed && let Some(new_feeds) = &mut *lock(&self.new_feeds) {
             self.feeds.extend(std::mem::take(new_feeds));
         }
@@ -158,9 +161,14 @@ impl Pump {
     /// Forwards the messages up to the arrival number `latest_arrival`. Returns `Ready` once all feeds have finished.
     ///
     /// In each step, the feed with the earliest message forwards its messages, until another feed has an earlier one.
+    /// Where the step then puts the feed decides when the feed runs again:
+    ///
+    /// - In `by_arrival`: later in this pass.
+    /// - In `scheduled`: in the next pass, whatever causes that pass.
+    /// - In neither: when the feed is woken, usually by a result or a new message. This includes `draining` feeds.
     fn forward_in_order(&mut self, latest_arrival: u64, cx: &mut Context<'_>) -> Poll<()> {
-        while let Some(Reverse((arrival, id))) = self.by_arrival.pop() {
-            if arrival > latest_arrival {
+        while let Some(Reverse((earliest_arrival, id))) = self.by_arrival.pop() {
+            if earliest_arrival > latest_arrival {
                 return self.yield_to_next_pass(id, cx);
             }
             let Some(feed) = self.feeds.get_mut(&id) else { continue };
@@ -173,7 +181,7 @@ impl Pump {
 
             match feed.forward(max_arrival) {
                 // The predecessor is at its limit, so this feed cannot continue before a later pass.
-                FeedStatus::Later(arrival) if arrival > predecessors_arrival => self.woken.push(id),
+                FeedStatus::Later(arrival) if arrival > predecessors_arrival => self.scheduled.push(id),
                 FeedStatus::Later(arrival) => self.by_arrival.push(Reverse((arrival, id))),
                 // The limit matters only after the earlier messages of the other feeds have been forwarded.
                 FeedStatus::AtLimit { arrival, .. } if arrival > others_arrival => {
@@ -185,7 +193,7 @@ impl Pump {
                         self.draining.push(DrainingFeed { id, kind: feed.kind(), arrival });
                     }
                     if self.poll_actor_turn(has_forwarded, cx).is_pending() {
-                        self.woken.push(id);
+                        self.scheduled.push(id);
                         return Poll::Pending;
                     }
                 }
@@ -206,7 +214,7 @@ impl Pump {
 
     /// Ends the current pass, and schedules another pass in which the feed `id` continues.
     fn yield_to_next_pass(&mut self, id: FeedId, cx: &Context<'_>) -> Poll<()> {
-        self.woken.push(id);
+        self.scheduled.push(id);
         cx.waker().wake_by_ref();
         Poll::Pending
     }
@@ -225,8 +233,9 @@ impl Pump {
         if self.knows_actor_thread || self.feeds.len() == 1 {
             return Poll::Ready(());
         }
-        let timeout = self.first_result_timeout.get_or_insert_with(|| Box::pin(sleep(FIRST_RESULT_TIMEOUT)));
-        timeout.as_mut().poll(cx)
+        // The timer is never restarted. Once it has expired, an actor without results delays no further pass.
+        let timer = self.first_result_timer.get_or_insert_with(|| Box::pin(sleep(FIRST_RESULT_TIMEOUT)));
+        timer.as_mut().poll(cx)
     }
 
     /// Records the actor's thread, the first time that a feed knows it. If the actor runs on another thread's arbiter,
@@ -235,9 +244,10 @@ impl Pump {
         if self.knows_actor_thread {
             return None;
         }
-        let (actor_thread, arbiter) = self.woken.iter().find_map(|id| self.feeds.get(id)?.actor_thread())?;
+        let (actor_thread, arbiter) =
+            self.scheduled.iter().find_map(|id| self.feeds.get(id)?.actor_thread())?;
         self.knows_actor_thread = true;
-        self.first_result_timeout = None;
+        self.first_result_timer = None;
 
         let arbiter = arbiter.as_ref()?;
         if *actor_thread == thread::id() {

@@ -132,7 +132,9 @@ impl ReceivedTypes {
     }
 
     /// Returns whether the handler `name`, which expects the type `served`, can accept a message from `sender`.
-    /// `registrations` is the node's handler registration count, which is used to invalidate cached results.
+    ///
+    /// This also updates the caches. They are cleared whenever `registrations`, the node's count of handler
+    /// registrations, has changed. A cache miss goes to [`check_and_cache`](Self::check_and_cache).
     #[inline]
     pub(crate) fn accepts(
         &self,
@@ -153,12 +155,12 @@ impl ReceivedTypes {
         if self.last_compatible.get() == Some(handler) {
             return true;
         }
-        self.accepts_other_handler(core, logged, (sender, name), served, is_request)
+        self.check_and_cache(core, logged, (sender, name), served, is_request)
     }
 
-    /// The slow path of [`accepts`](Self::accepts), for a handler that is not `last_compatible`. Caches a successful
-    /// check, and records a refusal.
-    fn accepts_other_handler(
+    /// Returns whether the handler accepts the message, after a miss in the one-entry cache `last_compatible`. Adds a
+    /// fully compatible handler to both caches, and records a refusal.
+    fn check_and_cache(
         &self,
         core: &Core,
         logged: &LoggedMismatches,
@@ -204,12 +206,15 @@ impl ReceivedTypes {
         name: HandlerName<'_>,
         served: &MessageType,
     ) -> Compatibility {
-        let mut name_buffer: NameRoom = [0; MAX_KIND];
+        // Scratch space in which `write` encodes a name as a key of `handlers`, without an allocation.
+        let mut key_buffer: NameRoom = [0; MAX_KIND];
         let mut handlers = self.handlers.borrow_mut();
-        // The numbered handlers without a schema of their own share the entry of `OTHER_HANDLERS`.
-        let has_own_entry = name.number == 0 || handlers.contains_key(name.write(&mut name_buffer));
-        let entry_name = if has_own_entry { name } else { HandlerName { number: OTHER_HANDLERS, ..name } };
-        let wire_name = entry_name.write(&mut name_buffer);
+
+        // Number 0 is the KIND's default handler, which always uses its own entry. Any other handler falls back to the
+        // shared entry `OTHER_HANDLERS` if the peer has sent no schema for it.
+        let uses_own_entry = name.number == 0 || handlers.contains_key(name.write(&mut key_buffer));
+        let entry_name = if uses_own_entry { name } else { HandlerName { number: OTHER_HANDLERS, ..name } };
+        let wire_name = entry_name.write(&mut key_buffer);
 
         // A message without a schema is not checked.
         let Some(handler) = handlers.get_mut(wire_name) else { return Compatibility::All };
@@ -241,8 +246,8 @@ impl ReceivedTypes {
         // Accept a schema that cannot be parsed, because it may come from a newer version.
         let Ok(sent) = Schema::read(schema) else { return Compatibility::All };
 
-        // If any value of the sent type could fail, schedule the served schema for `send_mismatches`. The sender needs
-        // it even if the types count as compatible below, so that it can name the field.
+        // This first comparison is only for reports, and also covers differences that fail only some values.
+        // `send_mismatches` then sends the served schema to the peer, so that the peer can name the field.
         if let Some(reason) = served.why_messages_may_fail(&sent, served.schema()) {
             self.unreported_mismatches.borrow_mut().push((name.into(), served.clone()));
             if let Some(peer) = sender.id() {
@@ -250,6 +255,7 @@ impl ReceivedTypes {
             }
         }
 
+        // This second comparison alone decides what the handler accepts.
         let mismatch = served.compare(&sent, served.schema());
         logged.log_once(core, sender, &sent, served, &mismatch);
 
