@@ -48,7 +48,7 @@ pub(super) struct PublisherState {
     pub(super) recent: Recent,
     /// The sequence number of the oldest message that may be replayed to new subscribers as a retained
     /// message.
-    first_retained_number: u64,
+    retention_start: u64,
     pub(super) last_rejoin: Option<Rejoin>,
     buffer: PublicationBuffer,
     /// Until this time, a further message need not update the time of the node's last publication in [`Common`].
@@ -151,19 +151,21 @@ impl PublisherState {
         len_before - self.recent.len()
     }
 
-    /// Chooses the first message to send to the destination at `index`. `first_live_number` is the sequence number of
-    /// the first message published after the hub opened. If the topic retains messages, sending starts earlier, at the
-    /// first retained message, but never before `oldest_allowed`.
+    /// Sets `first_number`, the sequence number at which sending starts, for the destination at `index`.
+    ///
+    /// The hub gets all *live* messages, which were published after it opened and begin at `first_live_number`. It also
+    /// gets the retained messages before them, but none before `oldest_allowed`. For example, if the live messages
+    /// begin at 10 and three messages are retained, sending starts at 7, or at 9 if `oldest_allowed` is 9.
     pub(super) fn choose_first_message(&mut self, index: usize, first_live_number: u64, oldest_allowed: u64) {
         let destination = &mut self.destinations[index];
         destination.first_live_number = first_live_number;
         destination.first_number = first_live_number;
 
         if destination.supports_retention {
-            let first_retained = first_live_number.saturating_sub(self.recent.retained_count());
-            let first_allowed = oldest_allowed.max(self.first_retained_number);
-            // The limits apply only to retained messages, and must not exclude a live message.
-            destination.first_number = first_retained.max(first_allowed).min(first_live_number);
+            let wanted_start = first_live_number.saturating_sub(self.recent.retained_count());
+            let lower_bound = oldest_allowed.max(self.retention_start);
+            // The bound applies only to retained messages, and must not exclude a live message.
+            destination.first_number = wanted_start.max(lower_bound).min(first_live_number);
         }
     }
 
@@ -205,7 +207,7 @@ impl Publisher {
             last_number: 0,
             destinations: Vec::new(),
             recent: Recent::new(common.buffered_bytes.clone()),
-            first_retained_number: 1,
+            retention_start: 1,
             last_rejoin: None,
             buffer: PublicationBuffer::default(),
             recorded_until: None,
@@ -296,8 +298,10 @@ impl Publisher {
         state.destinations.reserve_exact(1);
         state.destinations.push(Destination::new(hub, next_number));
 
+        // Decide where the hub's messages start, and whether it must catch up from there.
         state.destinations[index].catch_up = match discovery {
-            // The hub lacks only the retained messages.
+            // The hub lacks only the retained messages, so its start is known now. `choose_first_message` moves the
+            // destination's `first_number` back to include them.
             Discovery::Immediate => {
                 // Sequence numbers begin at 1, so this allows any message.
                 let oldest_allowed = 1;
@@ -305,7 +309,7 @@ impl Publisher {
                 let first_number = state.destinations[index].first_number;
                 (first_number < next_number).then(|| CatchUpState::starting_at(first_number))
             }
-            // If anything has been published, a catch-up task must find out what the hub lacks.
+            // If anything has been published, a catch-up task finds out what the hub lacks, and chooses the start.
             Discovery::Delayed => (state.last_number > 0).then(CatchUpState::default),
         };
     }
@@ -341,7 +345,7 @@ impl Publisher {
         let mut state = self.lock();
         // Messages that were dropped before retention began must not be reported as missed.
         if state.recent.retained_count() == 0 {
-            state.first_retained_number = state.oldest_buffered_number();
+            state.retention_start = state.oldest_buffered_number();
         }
 
         let has_increased = state.recent.retain_at_least(count);
@@ -368,7 +372,8 @@ impl Publisher {
         let mut published = Published::new();
         let max_piece = state.max_piece(node, message.len());
         if message.len() <= max_piece {
-            // An array avoids an allocation in this usual case.
+            // An array avoids an allocation in this usual case. `encode` calls the closure only when it needs a new
+            // buffer: a busy topic gets a large one, which the following messages share.
             let pieces = [state.buffer.encode(position, message, || state.recent.is_busy(now))?];
             self.send_to_hubs(node, state, position, &pieces, trace, &mut published);
             state.recent.push(position.number, now, pieces, trace);
@@ -396,7 +401,10 @@ impl Publisher {
         Ok(published)
     }
 
-    /// Queues the pieces of a new message for all present hubs, and adds the deliveries to `published`.
+    /// Queues the pieces of a new message for all present hubs, and records each hub in `published`:
+    ///
+    /// - Usually, `Destination::queue` adds a delivery, which the application can await.
+    /// - If queuing fails or the hub's node is unreachable, this function lists the node as missed.
     #[inline]
     fn send_to_hubs(
         self: &Arc<Self>,
@@ -412,13 +420,13 @@ impl Publisher {
             NewMessage { position, pieces, trace, retained_count, send_encoded: state.send_encoded };
 
         for destination in state.destinations.iter_mut().filter(|destination| destination.is_present) {
-            // The report does not wait for an unreachable node, but lists it as missed. The message is queued
-            // anyway, because the node may become reachable in time.
+            // The message is queued even for an unreachable node, which may become reachable in time. That
+            // delivery is not awaited.
             let is_unreachable = destination.is_unreachable(node);
-            let report = if is_unreachable { None } else { Some(&mut *published) };
+            let awaited_by = if is_unreachable { None } else { Some(&mut *published) };
 
-            if let Err(error) = destination.queue(node, &message, report) {
-                self.record_not_queued(node, destination, position, &error);
+            if let Err(error) = destination.queue(node, &message, awaited_by) {
+                self.handle_queue_failure(node, destination, position, &error);
                 published.record_missed(destination.node.clone(), Missed::NotQueued(error));
             } else if is_unreachable {
                 let reason = Missed::NotSent(NotSent::Unknown(Cause::Unreachable));
@@ -427,17 +435,18 @@ impl Publisher {
         }
     }
 
-    /// Schedules the notice from which a hub learns that it has missed a message.
+    /// Lets a hub know that it has missed a message that could not be queued. Records the loss and schedules a notice.
+    /// If this node is leaving, also sends [`Finished::Revoked`].
     #[cold]
-    fn record_not_queued(
+    fn handle_queue_failure(
         self: &Arc<Self>,
         node: &Cluster,
         destination: &mut Destination,
         position: Position,
         error: &SendError,
     ) {
-        // A leaving node may already have assured the hub's node that all messages were delivered, and must revoke
-        // that assurance.
+        // A leaving node may already have sent `Finished::Delivered`, which states that the hub has all messages. The
+        // first loss makes that untrue.
         if *error == SendError::Leaving
             && !destination.may_have_lost
             && let Some(peer) = node.peer(&destination.node).filter(has_version_5)

@@ -48,18 +48,21 @@ enum BackupChoice {
 #[derive(Default)]
 pub(crate) struct Replication {
     remote_stores: Vec<RemoteStore>,
-    /// Whether responses may leave without a backup if no other store stays.
+    /// Whether responses may be sent without a backup while this host [is alone](Self::is_alone). The host sets this
+    /// on each tick. It is false while missing hosts may be serving the same slots across a partition.
     pub(crate) may_serve_without_backup: bool,
     /// When this host was last out of contact with its peers.
     pub(crate) out_of_contact_at: Option<Instant>,
-    /// Whether any slot may need a new backup, or any store may have a copy to drop.
+    /// Whether the next `fill_batches` runs a review, because a slot may need a new backup, or a store may have a copy
+    /// to drop. A review clears this flag, and sets it again if work remains. A leaving host waits until it is clear.
     needs_review: bool,
     /// The inputs at the last tick, or `None` if the list of other stores has been reloaded since.
     last_inputs: Option<ReviewInputs>,
 }
 
 impl Replication {
-    /// Returns whether this host serves without backups, because no other store stays.
+    /// Returns whether this host serves without backups: that is allowed, and there is either no other store, or all
+    /// other stores are closing because their nodes are leaving.
     fn is_alone(&self) -> bool {
         self.may_serve_without_backup && self.remote_stores.iter().all(|remote| remote.listed.is_closing)
     }
@@ -109,7 +112,8 @@ impl Replication {
         // The stores that remain in the previous list are gone.
         for gone in &previous_stores {
             store.forget_store(&gone.listed.id);
-            // The host's next tick decides whether it has been cut off.
+            // The store may have vanished because of a partition, in which serving alone is unsafe. Forbid that until
+            // the host's next tick decides again.
             self.may_serve_without_backup = false;
         }
         self.last_inputs = None;
@@ -182,9 +186,11 @@ impl Replication {
     }
 
     /// Chooses the store for a slot's backup, and adds what that store lacks to its batch. If no store can have the
-    /// backup, the slot continues without one. Returns `false` only if the batch has no room, so that the call must
-    /// be repeated.
-    fn add_update(
+    /// backup, the slot continues without one.
+    ///
+    /// Returns `true` if the slot is done, even if nothing had to be sent. Returns `false` if the batch has no room, so
+    /// that the caller must try again later.
+    fn try_update_backup(
         &mut self,
         store: &mut Store,
         slot: Slot,
@@ -238,11 +244,11 @@ impl Replication {
         let max_bytes = store.max_slot_bytes();
         let mut changed = std::mem::take(&mut store.changed);
         changed.retain(|&slot| {
-            let is_added = self.add_update(store, slot, BackupChoice::KeepHealthy, max_bytes, now);
-            if is_added {
+            let is_done = self.try_update_backup(store, slot, BackupChoice::KeepHealthy, max_bytes, now);
+            if is_done {
                 store.unmark(slot);
             }
-            !is_added
+            !is_done
         });
         store.changed = changed;
     }
@@ -261,7 +267,7 @@ impl Replication {
         let has_changed = self.last_inputs != Some(inputs);
         self.last_inputs = Some(inputs);
 
-        // `retire_copies` requests no further review for a slow store, so each tick does.
+        // A slow store may still have copies to drop. `retire_copies` leaves those retries to the ticks.
         if has_changed || self.remote_stores.iter().any(|remote| remote.is_slow) {
             self.needs_review = true;
         }
@@ -278,8 +284,8 @@ impl Replication {
 
             // The next owner of a slot that has moved away chooses its own backup.
             let choice = if is_open(slot) { BackupChoice::Best } else { BackupChoice::KeepHealthy };
-            let is_added = self.add_update(store, slot, choice, max_bytes, now);
-            if !is_added {
+            let is_done = self.try_update_backup(store, slot, choice, max_bytes, now);
+            if !is_done {
                 self.needs_review = true;
             }
             self.retire_copies(store, slot, max_bytes, now);
@@ -296,8 +302,8 @@ impl Replication {
             if remote.has_room(max_bytes, now) {
                 store.retire(slot, &mut remote.batch);
             }
-            // The reviews continue until the store has confirmed. A slow store must not hold up a leave, which waits
-            // for the reviews to end.
+            // Review again until the store has confirmed. For a slow store, only `tick` requests that review, because
+            // a flag that stayed set would hold up this host's leave.
             if !remote.is_slow {
                 self.needs_review = true;
             }

@@ -14,7 +14,8 @@ pub(super) struct Pair {
     pub(super) key: String,
     /// Bytes, because a URL can encode a password or a path that is not UTF-8.
     pub(super) value: Vec<u8>,
-    /// Whether the key could be a fragment of a password that was not escaped.
+    /// Whether the option lies where a password that was not escaped could be, so that errors must not quote
+    /// its key. This includes a `password=` option itself, but not the `user:password@` of a URL.
     pub(super) may_be_secret: bool,
     /// Whether this host follows a comma.
     pub(super) continues_list: bool,
@@ -50,10 +51,10 @@ pub(super) fn split(text: &str) -> Result<Vec<Pair>, String> {
         pairs
     };
 
-    // If a `password=` option is not escaped, its rest can look like further options. For a password in a URL's
-    // credentials, `split_query` marks the options instead.
-    let password_index = pairs.iter().position(|pair| pair.key == "password" && pair.may_be_secret);
-    if let Some(index) = password_index {
+    // In `password=two words=x`, the rest of the password looks like an option, so mark all that follows.
+    // Testing `may_be_secret` skips the password of `user:password@`, for which `split_query` does the marking.
+    let password_option_index = pairs.iter().position(|pair| pair.key == "password" && pair.may_be_secret);
+    if let Some(index) = password_option_index {
         for pair in &mut pairs[index..] {
             pair.may_be_secret = true;
         }
@@ -105,6 +106,14 @@ fn split_url(url: &str) -> Result<Vec<Pair>, String> {
 
 /// Splits a URL at the `@` that ends the credentials. Consoles do not always escape the credentials, so these
 /// may contain `/`, `?` and `@`.
+///
+/// | `url` | credentials | rest |
+/// |---|---|---|
+/// | `me:pw@host/db` | `me:pw` | `host/db` |
+/// | `me:p/w?@host/db` | `me:p/w?` | `host/db` |
+/// | `me@server:p@w@host/db` | `me@server:p@w` | `host/db` |
+/// | `me:pw@host/db?options=a@b` | `me:pw` | `host/db?options=a@b` |
+/// | `host/db?user=me@server` | none | the whole URL |
 fn split_credentials(url: &str) -> (Option<&str>, &str) {
     let Some(first_at_sign) = url.find('@') else { return (None, url) };
 
@@ -115,7 +124,8 @@ fn split_credentials(url: &str) -> (Option<&str>, &str) {
         return (None, url);
     }
 
-    // A host contains no `@`, so the credentials extend to the last `@` before the path or the query.
+    // The hosts end at the first `/` or `?` that follows an `@`. A host contains no `@`, so the credentials
+    // extend to the last `@` before that point.
     let hosts_end = match url[first_at_sign..].find(['/', '?']) {
         Some(offset) => first_at_sign + offset,
         None => url.len(),
