@@ -42,10 +42,11 @@ pub(super) fn failure(node: &Cluster, health: &JoinHealth) -> Option<Finding> {
     Some(finding)
 }
 
-/// Returns a finding about a lone node if the peers that it refuses are more likely to be right than the node.
-/// `refused` has the names of those peers, and `why` is the reason for the refusal.
+/// Returns a mismatch finding if this node is alone and refuses peers, so that its own settings may be the wrong ones.
+/// `refused` has the names of those peers, and `why` is the reason for the refusal. If this returns `None`, the caller
+/// reports each refused peer instead.
 ///
-/// [`JoinHealth::Mismatch`] does not cover this case, because it ends at the join and considers only seeds.
+/// [`JoinHealth::Mismatch`] is not enough, because it covers only seeds, and only until the node has joined.
 pub(super) fn outvoted(
     node: &Cluster,
     health: &JoinHealth,
@@ -58,12 +59,12 @@ pub(super) fn outvoted(
     }
 
     let are_several_refused = refused.len() > 1;
-    let are_all_known = refused.iter().all(|name| view.get(name).is_some());
+    let were_all_members = refused.iter().all(|name| view.get(name).is_some());
     let odd_side = match health {
-        // The node has not joined, and its side consists of itself.
+        // The node has not joined, so its side has size 1. It ties with one refused peer, and loses against several.
         JoinHealth::Starting | JoinHealth::SeedsDown(_) => OddSide::by_size(1, refused.len()),
-        // Several former peers are running, so it is probably this node whose settings differ.
-        JoinHealth::PeersDead if are_several_refused && are_all_known => OddSide::Own,
+        // Several former peers look dead but are running, so it is probably this node whose settings differ.
+        JoinHealth::PeersDead if are_several_refused && were_all_members => OddSide::Own,
         // A node without other seeds is healthy whatever its settings are, so either side may be right.
         JoinHealth::Healthy if are_several_refused && is_only_seed(node) => OddSide::Unknown,
         _ => return None,
@@ -72,7 +73,13 @@ pub(super) fn outvoted(
 }
 
 /// Describes a mismatch between this node's side and `other_side`. The finding involves the members of this
-/// node's side.
+/// node's side. If that side is `a, b` and the other side is `x`, the result is:
+///
+/// | `odd_side` | text | blames |
+/// |---|---|---|
+/// | `Own` | a, b do not match the other members: WHY | a, b |
+/// | `Other` | x does not match a, b, which therefore stay unready: WHY | x |
+/// | `Unknown` | a, b do not match x: WHY | a, b, x |
 fn describe_mismatch(odd_side: OddSide, view: &View, other_side: &[String], why: &str) -> Finding {
     let own_side = own_side(view);
     let other_side: Vec<_> = other_side.iter().map(String::as_str).take(MAX_SIDE_SIZE).collect();
@@ -116,24 +123,28 @@ fn list_addresses(addrs: &[SocketAddr]) -> String {
     list_names(&borrowed)
 }
 
-/// Keeps one finding for a group that cannot join, although its members have searched at different times. A mismatch
-/// takes precedence, and explains why the members that it blames look dead.
+/// Keeps one cause for a group of members that cannot join because of a mismatch.
+///
+/// The members have searched for the cluster at different times, so they may report different causes. The mismatch
+/// with the largest group wins, and the findings of that group which it explains are dropped.
 pub(super) fn keep_one_cause(findings: &mut Vec<Located>) {
     let largest_mismatch = findings
         .iter()
         .map(|located| &located.finding)
         .filter(|finding| is_mismatch(finding))
         .max_by_key(|finding| finding.involves.len());
-    let Some(mismatch) = largest_mismatch.cloned() else { return };
+    let Some(cause) = largest_mismatch.cloned() else { return };
 
-    // The group consists of the members that the mismatch involves, which are the side that has reported it.
     findings.retain(|Located { node, finding }| {
-        let is_from_group = mismatch.involves.contains(node);
+        // `involves` lists the group, which is the side that has reported the mismatch.
+        let is_from_group = cause.involves.contains(node);
         if !is_from_group {
             return true;
         }
         match finding.about {
-            Kind::Join => is_mismatch(finding) && finding.culprits == mismatch.culprits,
+            // Keep only the reports of the same mismatch.
+            Kind::Join => is_mismatch(finding) && finding.culprits == cause.culprits,
+            // These are symptoms: the mismatch makes the other side look refused, dead or unreachable.
             Kind::Refused | Kind::Dead | Kind::Cut | Kind::Unreachable => false,
             _ => true,
         }
