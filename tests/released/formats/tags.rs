@@ -25,7 +25,7 @@ fn tags_files_of_each_release_restore_the_changes_of_commands() {
     let open = |directory: &Directory| PersistedTags::open("a", &settings, Some(&directory.file("members")));
 
     let current = Directory::new();
-    open(&current).keep(settings.clone(), changed.clone()).unwrap();
+    open(&current).store(settings.clone(), changed.clone()).unwrap();
 
     for files in Files::of_all(&current, &[TAGS]) {
         assert_eq!(*open(&files.copy(&[TAGS])).tags(), changed);
