@@ -4,8 +4,8 @@ use std::fmt::Display;
 use std::io::Write;
 use std::time::Duration;
 
-use actix_memberlist::Accusation;
 use actix_memberlist::prelude::*;
+use memberlist_protocol::membership::Accusation;
 use serde_json::{Value, json};
 
 use crate::observations::Times;

@@ -73,7 +73,6 @@ pub(crate) async fn connect(
 async fn keep_alive(mut socket: Session, mut frames: MessageStream) -> Option<CloseReason> {
     let mut pings = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
     let mut deadline = Instant::now() + PONG_TIMEOUT;
-
     loop {
         // A write to a full socket waits, so the deadline applies to writes too.
         tokio::select! {
