@@ -87,17 +87,20 @@ impl Client {
         Self { addr: addr.to_owned(), connection: None }
     }
 
+    async fn connect(&self) -> Result<SendRequest<Full<Bytes>>, Failure> {
+        let stream = TcpStream::connect(&self.addr).await?;
+        stream.set_nodelay(true)?;
+
+        let (sender, connection) = handshake(TokioIo::new(stream)).await?;
+        Types::spawn(connection);
+        Ok(sender)
+    }
+
     async fn post<T: DeserializeOwned>(&mut self, what: &str, message: impl Serialize) -> Result<T, Failure> {
         // Take the connection, so that a cancelled call closes it.
         let mut sender = match self.connection.take() {
             Some(sender) => sender,
-            None => {
-                let stream = TcpStream::connect(&self.addr).await?;
-                stream.set_nodelay(true)?;
-                let (sender, connection) = handshake(TokioIo::new(stream)).await?;
-                Types::spawn(connection);
-                sender
-            }
+            None => self.connect().await?,
         };
         let request = Request::post(format!("/{what}"))
             .header("host", &self.addr)
