@@ -26,18 +26,17 @@ use actix_web::middleware::{Next, from_fn};
 /// # }
 /// ```
 #[doc(alias = "keep-alive")]
-pub fn drain_connections<Inner, Body>(
+pub fn drain_connections<S, B>(
     shutdown: &GracefulShutdown,
-) -> impl Transform<Inner, ServiceRequest, Response = ServiceResponse<Body>, Error = Error, InitError = ()>
-+ use<Inner, Body>
+) -> impl Transform<S, ServiceRequest, Response = ServiceResponse<B>, Error = Error, InitError = ()> + use<S, B>
 where
-    Inner: Service<ServiceRequest, Response = ServiceResponse<Body>, Error = Error> + 'static,
-    Body: MessageBody + 'static,
+    S: Service<ServiceRequest, Response = ServiceResponse<B>, Error = Error> + 'static,
+    B: MessageBody + 'static,
 {
     // Cloning the shutdown handle for each request would update counters that all workers share.
     let shutdown = Rc::new(shutdown.clone());
 
-    from_fn(move |request: ServiceRequest, next: Next<Body>| {
+    from_fn(move |request: ServiceRequest, next: Next<B>| {
         let shutdown = shutdown.clone();
         async move {
             let mut response = next.call(request).await?;

@@ -127,7 +127,7 @@ impl std::fmt::Debug for Subscribe {
 pub struct Shutdown;
 
 impl Handler<Join> for Node {
-    type Result = ResponseActFuture<Self, Result<Joined, JoinError>>;
+    type Result = ResponseActFuture<Self, <Join as Message>::Result>;
 
     fn handle(&mut self, request: Join, _: &mut Context<Self>) -> Self::Result {
         let node = self.node.clone();
@@ -137,7 +137,7 @@ impl Handler<Join> for Node {
 }
 
 impl Handler<Leave> for Node {
-    type Result = ResponseActFuture<Self, Result<LeaveReport, Stopped>>;
+    type Result = ResponseActFuture<Self, <Leave as Message>::Result>;
 
     fn handle(&mut self, request: Leave, _: &mut Context<Self>) -> Self::Result {
         let node = self.node.clone();
@@ -147,7 +147,7 @@ impl Handler<Leave> for Node {
 }
 
 impl Handler<Members> for Node {
-    type Result = Result<View, Stopped>;
+    type Result = <Members as Message>::Result;
 
     fn handle(&mut self, _: Members, _: &mut Context<Self>) -> Self::Result {
         Ok(self.node.core.view())
@@ -155,7 +155,7 @@ impl Handler<Members> for Node {
 }
 
 impl Handler<SetMeta> for Node {
-    type Result = ResponseActFuture<Self, Result<(), UpdateError>>;
+    type Result = ResponseActFuture<Self, <SetMeta as Message>::Result>;
 
     fn handle(&mut self, request: SetMeta, _: &mut Context<Self>) -> Self::Result {
         let node = self.node.clone();
@@ -165,7 +165,7 @@ impl Handler<SetMeta> for Node {
 }
 
 impl Handler<SetTags> for Node {
-    type Result = ResponseActFuture<Self, Result<(), UpdateError>>;
+    type Result = ResponseActFuture<Self, <SetTags as Message>::Result>;
 
     fn handle(&mut self, request: SetTags, _: &mut Context<Self>) -> Self::Result {
         let node = self.node.clone();
@@ -175,7 +175,7 @@ impl Handler<SetTags> for Node {
 }
 
 impl Handler<SetPingPayload> for Node {
-    type Result = Result<(), UpdateError>;
+    type Result = <SetPingPayload as Message>::Result;
 
     fn handle(&mut self, request: SetPingPayload, _: &mut Context<Self>) -> Self::Result {
         self.node.set_ping_payload(request.payload)
@@ -183,7 +183,7 @@ impl Handler<SetPingPayload> for Node {
 }
 
 impl Handler<Ping> for Node {
-    type Result = ResponseActFuture<Self, Result<Duration, AskError>>;
+    type Result = ResponseActFuture<Self, <Ping as Message>::Result>;
 
     fn handle(&mut self, request: Ping, _: &mut Context<Self>) -> Self::Result {
         let node = self.node.clone();
@@ -193,7 +193,7 @@ impl Handler<Ping> for Node {
 }
 
 impl Handler<ForceLeave> for Node {
-    type Result = ResponseActFuture<Self, Result<(), UpdateError>>;
+    type Result = ResponseActFuture<Self, <ForceLeave as Message>::Result>;
 
     fn handle(&mut self, request: ForceLeave, _: &mut Context<Self>) -> Self::Result {
         let node = self.node.clone();
@@ -203,7 +203,7 @@ impl Handler<ForceLeave> for Node {
 }
 
 impl Handler<Subscribe> for Node {
-    type Result = Result<Subscription, Stopped>;
+    type Result = <Subscribe as Message>::Result;
 
     fn handle(&mut self, request: Subscribe, _: &mut Context<Self>) -> Self::Result {
         self.node.register(Registration::events(request.to, request.replay))
@@ -211,7 +211,7 @@ impl Handler<Subscribe> for Node {
 }
 
 impl Handler<Shutdown> for Node {
-    type Result = ();
+    type Result = <Shutdown as Message>::Result;
 
     fn handle(&mut self, _: Shutdown, _: &mut Context<Self>) {
         self.node.stop();
