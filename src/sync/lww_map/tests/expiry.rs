@@ -164,7 +164,8 @@ fn map_matches_a_model_under_random_operations() {
 fn copies_that_expire_at_different_times_converge_on_recent_writes() {
     for seed in 0..SEEDS {
         let rng = &mut Xoshiro256PlusPlus::seed_from_u64(seed);
-        let (mut early, mut late) = (LwwMap::expiring(), map_of(random_writes(rng)));
+        let mut early = LwwMap::expiring();
+        let mut late = map_of(random_writes(rng));
         merge_all(&mut early, random_writes(rng));
         let since = rng.random_range(0..7);
         early.expire_writes(since, drop);

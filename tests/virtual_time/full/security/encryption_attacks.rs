@@ -493,7 +493,8 @@ fn peer_without_the_key_is_refused_and_its_packets_are_counted() {
         let local = intruder.node().view().local().id.clone();
         let mut plain =
             PacketCodec::new(&Config::lan(), Labels::new("town"), None, EncryptionMode::Off).unwrap();
-        let (mut out, all) = (Vec::new(), packet_body(&sample_messages(&local, 60)));
+        let all = packet_body(&sample_messages(&local, 60));
+        let mut out = Vec::new();
         for _ in 0..100 {
             intruder.packet_codec.wrap(OUTSIDER, Some(local.run()), &all, &mut out).unwrap();
             intruder.endpoint.try_send(&out, addr(0)).unwrap();

@@ -461,7 +461,8 @@ fn link_to_a_wrong_node_or_from_a_non_member_is_refused_with_its_reason() {
         let scenario = AttackScenario::new(false).await;
         let refused_at = |node: &Cluster| {
             let handler = TestHandler::default();
-            let (refused, received_log) = (handler.refused.clone(), handler.received_log.clone());
+            let refused = handler.refused.clone();
+            let received_log = handler.received_log.clone();
             let handler = handler.start();
             node.serve_from::<Note>(handler.clone().recipient()).unwrap().detach();
             node.subscribe_links(handler.recipient()).unwrap().detach();
