@@ -72,7 +72,7 @@ impl HandleNode {
         // Hand the shared maps to the peers. From now on, writes to them are refused too.
         let (_writes_refused, lost_maps) = self.replicas.hand_over(half_of_time_until(deadline)).await;
 
-        // A node without peers has nobody to notify, so its leave counts as announced even without recipients.
+        // A node without peers cannot notify any, so its leave counts as announced.
         let view = self.core.view();
         let is_alone = view.alive().all(|member| member.id == view.local().id);
 

@@ -43,7 +43,7 @@ type BuildMessage = Box<dyn FnOnce(&Arc<NodeShared>, u64) -> ToDelegates + Send>
 
 /// A pending registration of an actor for events or messages.
 pub(crate) struct Registration {
-    /// What the actor is registered for, such as "member events". It appears in errors.
+    /// The purpose of the registration, such as "member events". It appears in errors.
     purpose: String,
     /// `None` unless the registration is for a handler of typed messages.
     served: Option<ServedType>,
@@ -51,7 +51,7 @@ pub(crate) struct Registration {
     build_message: BuildMessage,
 }
 
-/// What a handler receives.
+/// The message type that a handler receives.
 struct ServedType {
     message_type: MessageType,
     delivery: Delivery,

@@ -30,7 +30,7 @@ const MAX_VALUES_PER_CALL: u64 = 100_000;
 #[derive(Debug)]
 pub struct Reporter {
     labels: Vec<Label>,
-    /// What has been recorded of each histogram so far, by metric name and labels.
+    /// The part of each histogram that is already recorded, by metric name and labels.
     reported: Mutex<SortedMap<(&'static str, Vec<Label>), Reported>>,
     /// The shared maps that were open at the previous call to `record`.
     open_maps: Mutex<Vec<Name>>,

@@ -95,7 +95,7 @@ pub(crate) struct Core {
     pub(crate) pings: Publisher<Pinged>,
     /// Whether the node's join state has ever been ready. Such a node belongs to a cluster that may have data.
     pub(crate) is_established: AtomicBool,
-    /// What a leave is currently waiting for, for the log.
+    /// The conditions that a leave is waiting for. The log lists them.
     pub(crate) waits: Waits,
     /// Counts the unfinished messages of the application's handlers.
     pub(crate) intake: Intake,

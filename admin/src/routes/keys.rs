@@ -309,7 +309,7 @@ enum Outcome {
     },
 }
 
-/// What the log and the response report about a rollout. The module's documentation describes the fields.
+/// The summary of a rollout for the log and the response. The module's documentation describes the fields.
 struct Summary {
     outcome: Outcome,
     step: Option<&'static str>,

@@ -56,7 +56,7 @@ pub(super) async fn run(session: &Session) {
     }
 }
 
-/// What prevents the bootstrap for now.
+/// The reason why the bootstrap must wait.
 #[derive(Debug, thiserror::Error)]
 enum Obstacle {
     /// One of the initial voters is not ready.

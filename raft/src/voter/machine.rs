@@ -174,7 +174,7 @@ impl RaftStateMachine<Types> for Machine {
         Ok(())
     }
 
-    /// `is_needed` means that openraft cannot go on without a snapshot. Otherwise, `None` postpones the snapshot.
+    /// `is_needed` means that openraft cannot continue without a snapshot. Otherwise, `None` postpones the snapshot.
     async fn try_create_snapshot_builder(&mut self, is_needed: bool) -> Option<SnapshotBuilder> {
         let has_failed_recently =
             self.save_failure().as_ref().is_some_and(|failure| failure.time.elapsed() < RETRY_DELAY);

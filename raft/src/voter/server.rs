@@ -33,7 +33,7 @@ const MAILBOX: usize = 16;
 /// The voter's running `Session`, which the supervisor replaces after each failure.
 pub(super) type Current = Rc<RefCell<Result<Rc<Session>, NotRunning>>>;
 
-/// What a voter reports while it has no session.
+/// The status that a voter reports while it has no session.
 pub(super) struct NotRunning {
     /// The voter id of the last session.
     pub(super) id: u64,

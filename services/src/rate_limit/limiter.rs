@@ -35,7 +35,7 @@ const RETRY_WITHOUT_OWNER: Duration = Duration::from_secs(1);
 #[doc(alias = "throttle", alias = "GCRA", alias = "token bucket")]
 pub struct RateLimiter(pub(super) Arc<Running>);
 
-/// What the clones of a [`RateLimiter`] share. Dropping it stops the limiter.
+/// The state that the clones of a [`RateLimiter`] share. Dropping it stops the limiter.
 pub(super) struct Running {
     pub(super) state: Arc<State>,
     pub(super) upkeep: Arc<Upkeep>,

@@ -42,7 +42,7 @@ pub(super) struct Counters {
     pub(super) fallbacks: AtomicU64,
 }
 
-/// What the handles, the message handlers and the upkeep task of one limiter share. Each slot of keys has a shard.
+/// The shared state of a limiter's handles, message handlers and upkeep task. Each slot of keys has a shard.
 pub(super) struct State {
     pub(super) name: Arc<str>,
     pub(super) settings: Settings,

@@ -219,7 +219,7 @@ struct OutdatedMembers {
     unconfirmed: Vec<NodeId>,
 }
 
-/// What this node must remember about a [`Pull`] in order to apply the response.
+/// The details of a [`Pull`] that this node needs in order to apply the response.
 struct PendingPull {
     peer: NodeId,
     /// The highest announced version of the peer's own entries, at the time of the request.

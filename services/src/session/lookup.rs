@@ -20,7 +20,7 @@ pub(super) trait Key {
     }
 }
 
-/// What this replica knows about the session of a key.
+/// The status of a key's session, as far as this replica knows.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Status {
     Valid(Session),

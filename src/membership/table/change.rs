@@ -199,7 +199,7 @@ pub(super) enum RateLimited {
     Answer(Name),
 }
 
-/// What a decision does to a member's suspicion.
+/// The effect of a decision on a member's suspicion.
 #[derive(Debug, Default)]
 pub(super) enum SuspicionChange {
     #[default]

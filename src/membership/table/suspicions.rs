@@ -221,7 +221,7 @@ impl Suspicions {
         change(&mut running.suspicion);
         self.deadlines.set(name.clone(), running.deadline());
 
-        // Schedule the reminders anew in two cases:
+        // Reschedule the reminders in two cases:
         // - The suspicion has just become silent, and silent suspicions have a different schedule.
         // - A regular reminder is waiting, and other nodes are accusers. The reminder is then timed from the
         //   deadline, which may have moved.

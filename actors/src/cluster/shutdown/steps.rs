@@ -31,7 +31,7 @@ const SLOW_SERVER_THRESHOLD: Duration = Duration::from_millis(1500);
 /// The time that an operator's command gets to pass the report on, before the process may exit.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What became of the server's open requests before the leave.
+/// The outcome of the server's open requests before the leave.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum OpenRequests {
     Finished,

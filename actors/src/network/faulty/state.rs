@@ -88,7 +88,7 @@ impl Rules {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ByteBudget {
     pub(super) remaining: u64,
-    /// What is closed when no bytes remain.
+    /// The part of the stream that is closed when no bytes remain.
     pub(super) scope: CloseScope,
 }
 

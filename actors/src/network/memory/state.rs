@@ -111,7 +111,7 @@ pub(super) struct MemoryState {
     driver_wakes_at: Option<Instant>,
     pub(super) has_driver: bool,
 
-    // What remains to be done after the lock is released.
+    // The work that remains after the lock is released.
     pub(super) tasks_to_wake: Vec<Waker>,
     /// Each result is the ID of the new stream, or an error.
     pub(super) finished_dials: Vec<(DialReply, io::Result<u64>)>,

@@ -237,7 +237,7 @@ const LONG_LENGTH_FLAG: u8 = 0x80;
 /// The OID prefix of the PKCS standards: 1.2.840.113549.1.
 const PKCS_OID_PREFIX: [u8; 7] = [0x2A, 0x86, 0x48, 0x86, 0xF7, 0x0D, 0x01];
 
-/// What a file in the binary DER encoding contains.
+/// The contents of a file in the binary DER encoding.
 enum DerKind {
     Certificate,
     Key,

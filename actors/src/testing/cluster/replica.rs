@@ -25,7 +25,7 @@ const READINESS_PROBE_INTERVAL: Duration = Duration::from_millis(10);
 /// How long after its grace period a replica is killed, so that a shutdown that ends at the deadline can finish.
 const KILL_DELAY: Duration = Duration::from_millis(1);
 
-/// What the application's startup function has returned.
+/// The return value of the application's startup function.
 pub(super) struct Output {
     value: Box<dyn Any>,
     type_name: &'static str,

@@ -177,7 +177,7 @@ pub(crate) struct Settings {
     pub(crate) socket: PathBuf,
     /// The address on which the agent serves the admin routes over HTTP.
     pub(crate) http: Option<SocketAddr>,
-    /// Who may use the admin routes over HTTP.
+    /// The clients that may use the admin routes over HTTP.
     pub(crate) access: Access,
     pub(crate) addresses: Addresses,
     pub(crate) name: String,

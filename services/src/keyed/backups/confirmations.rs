@@ -111,7 +111,7 @@ impl RemoteStore {
     }
 
     /// Returns whether `confirmation` belongs to the batch in flight. It does not if the store has vanished and
-    /// returned since the batch was sent, because this value has then been created anew.
+    /// returned since the batch was sent, because this value has then been created again.
     pub(super) fn awaits(&self, confirmation: &Confirmation) -> bool {
         self.listed.id == confirmation.store && self.in_flight_since == Some(confirmation.sent_at)
     }

@@ -19,7 +19,7 @@ struct KeyOutcome {
     loses_change: bool,
 }
 
-/// What a copy has for a key. Beside a changed state, an untouched state counts as absent.
+/// The kind of entry that a copy has for a key. Beside a changed state, an untouched state counts as absent.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Significance {
     Absent,

@@ -225,7 +225,7 @@ impl Candidate<'_> {
     }
 }
 
-/// What the reports show about the slot's copies.
+/// The slot's copies according to the reports.
 struct CopySurvey<'r> {
     /// The copies that together have every change on which a caller may rely, latest first. There is more than one
     /// only after a partition.

@@ -23,7 +23,7 @@ pub(crate) struct Permit {
     pub(crate) expected_leave_deadline: AtomicCell<Option<Instant>>,
 }
 
-/// What the permission rests on: the node's contact with its peers, or a lease.
+/// The basis of the permission: the node's contact with its peers, or a lease.
 pub(crate) enum Basis {
     /// Best-effort placement. When the node loses contact with its peers, its actors are not polled.
     /// They may continue once the peers have confirmed that the host still owns its slots.

@@ -390,7 +390,7 @@ impl Slots {
     }
 }
 
-/// What a host needs to know about all of its slots on each tick. The table caches it until a slot changes.
+/// A summary of all slots, which the host reads on each tick. The table caches it until a slot changes.
 #[derive(Default)]
 struct Summary {
     /// The number of slots in each phase.

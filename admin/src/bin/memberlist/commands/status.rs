@@ -66,7 +66,7 @@ fn describe_alive_count(count: &Value) -> String {
     if *count == 1 { "1 member is alive".to_owned() } else { format!("{count} members are alive") }
 }
 
-/// What the `wait` command waits for.
+/// The condition that the `wait` command waits for.
 pub(super) struct WaitCondition {
     /// The exact number of members that must be alive.
     pub(super) alive_count: Option<usize>,

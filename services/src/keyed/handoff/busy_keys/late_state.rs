@@ -36,7 +36,7 @@ pub(crate) enum Receipt {
     Rejected,
 }
 
-/// What the host of a busy key reports about its actor.
+/// The report of a busy key's host about its actor.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Collected {
     /// The actor has stopped, and the new owner may start the next one.
