@@ -245,15 +245,17 @@ metrics_table! {
     streams_dialled: u64 = streams_dialled {
         Counter "memberlist_streams_dialled" "" [] "streams dialled for any purpose"
     }
-    /// Link connections established.
-    links_up: u64 = links_up { Counter "memberlist_links_up" "" [] "link connections established" }
+    /// Outbound link connections established.
+    links_up: u64 = links_up {
+        Counter "memberlist_links_up" "" [] "outbound link connections established"
+    }
     /// Inbound link connections that are currently open.
     links_open: u64 = links_open {
         Gauge "memberlist_links_open" "" [] "open inbound link connections"
     }
-    /// Link connections closed.
+    /// Outbound link connections closed.
     links_down: u64 = links_down {
-        Counter "memberlist_links_down" "" [] "link connections closed"
+        Counter "memberlist_links_down" "" [] "outbound link connections closed"
     }
     /// How often a busy link connection has moved to the application thread that uses it.
     links_lent: u64 = links_lent {
@@ -305,7 +307,7 @@ metrics_table! {
     /// all peers encrypt, and you can enable
     /// [`Config::gossip_verify_incoming`](crate::Config::gossip_verify_incoming).
     packets_unsealed: u64 = packets_unsealed {
-        Counter "memberlist_packets_unsealed" "" [] "unencrypted datagrams accepted although a key is configured"
+        Counter "memberlist_packets_unsealed" "" [] "unencrypted packets accepted although a key is configured"
     }
     /// Unencrypted streams that this node accepted although it has a key.
     streams_unsealed: u64 = streams_unsealed {
@@ -319,13 +321,13 @@ metrics_table! {
     broadcasts_held_back: u64 = broadcasts_held_back {
         Counter "memberlist_broadcasts_held_back" "" [] "broadcasts gossiped because the relay rate limit was reached"
     }
-    /// Messages sent in datagrams, by kind. Piggybacked gossip is not counted.
+    /// Messages sent in packets, by kind. Piggybacked gossip is not counted.
     messages_sent: BTreeMap<&'static str, u64> {
-        Counter "memberlist_messages_sent" "" ["kind"] "messages sent in datagrams, excluding piggybacked gossip"
+        Counter "memberlist_messages_sent" "" ["kind"] "messages sent in packets, excluding piggybacked gossip"
     }
-    /// Messages received in datagrams, by kind.
+    /// Messages received in packets, by kind.
     messages_received: BTreeMap<&'static str, u64> {
-        Counter "memberlist_messages_received" "" ["kind"] "messages received in datagrams"
+        Counter "memberlist_messages_received" "" ["kind"] "messages received in packets"
     }
 
     // Failure detection and gossip.

@@ -65,7 +65,7 @@ impl ClusterBuilder {
     /// | `MEMBERLIST_BIND` | the [address](Self::bind_addr) for UDP and TCP | `127.0.0.1:7946` |
     /// | `MEMBERLIST_ADVERTISE` | the [address](Self::advertise_addr) at which peers reach the node | derived from the bind address |
     /// | `MEMBERLIST_JOIN` | [seeds](Self::seeds), separated by commas or spaces | none |
-    /// | `MEMBERLIST_KEY` | the cluster's [key](Self::key), from `openssl rand -hex 32`; during a rotation, several keys separated by commas, of which the first encrypts | none, which is allowed only on loopback |
+    /// | `MEMBERLIST_KEY` | the cluster's [key](Self::key), from `openssl rand -hex 32`; during a rotation, several keys separated by commas, of which the first encrypts | none, which requires loopback or [`plaintext`](Self::plaintext) |
     /// | `MEMBERLIST_KEY_FILE` | a file that contains the key; overrides `MEMBERLIST_KEY` | none |
     /// | `MEMBERLIST_LABEL` | the cluster's [label](Self::label) | empty |
     /// | `MEMBERLIST_PRESET` | `lan`, `wan` or `local` | `lan` |

@@ -114,8 +114,8 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     /// earlier one that this node has not received yet. Every replica can therefore call this at startup, whether or
     /// not its copy is synced. If nodes write different defaults concurrently, the same one wins on all nodes.
     ///
-    /// A default does not replace an existing default. Use `insert` to change the value. A removed key can
-    /// get a default again once its tombstone has expired.
+    /// A default does not replace a default that this copy already has. Use `insert` to change the value. A
+    /// removed key can get a default again once its tombstone has expired.
     ///
     /// # Errors
     /// Returns the errors of [`insert`](Self::insert). Returns [`ShareError::Options`] if the map has a TTL, because
