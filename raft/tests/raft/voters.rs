@@ -1,6 +1,9 @@
 //! Group bootstrap and membership changes.
 
+use std::time::Duration;
+
 use actix_memberlist::ReadinessCheck;
+use actix_memberlist_raft::RowChange::CompareAndSwap;
 use actix_memberlist_raft::{REGISTER, Raft, RaftError, Role, Status, Voters};
 use memberlist_tests::campaign::{seeds, spawn};
 use memberlist_tests::{ms, paused, secs};
@@ -24,6 +27,24 @@ pub async fn with_spares(seed: u64, spares: usize) -> Group {
     }
     assert_eq!(swap(&group.client(), "a", 0, "x").await, Ok(true));
     group
+}
+
+#[test]
+fn calls_accept_an_endless_timeout() {
+    const ENDLESS: Duration = Duration::MAX;
+    paused(async {
+        let group = with_spares(1, 2).await;
+        let client = group.client();
+        let command = CompareAndSwap("b".to_owned(), 0, "y".into());
+        assert_eq!(client.write(&command, ENDLESS).await, Ok(Some(true)));
+        assert_eq!(client.read(&"b".to_owned(), ENDLESS).await.unwrap().1, "y");
+
+        let voters = Voters::find(&group.processes[5].node, REGISTER, ENDLESS).await.unwrap();
+        voters.add(&name(3), ENDLESS).await.unwrap();
+        voters.replace(&name(3), &name(4), ENDLESS).await.unwrap();
+        voters.remove(&name(4), ENDLESS).await.unwrap();
+        assert_eq!(member_indexes(&voters.status(ENDLESS).await), [0, 1, 2]);
+    });
 }
 
 #[test]

@@ -1,9 +1,10 @@
-//! Every call with a timeout accepts `Duration::MAX`.
+//! Every call with a timeout accepts `Duration::MAX`. Key rotation, rate limits and Raft test this themselves.
 
+use std::io;
 use std::time::Duration;
 
 use actix::Actor;
-use actix_memberlist::{Cluster, MapOptions, Select, Until};
+use actix_memberlist::{Cluster, GracefulShutdown, MapOptions, Select, Until};
 use actix_memberlist_services::Services;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
@@ -29,7 +30,24 @@ fn calls_of_a_node_accept_an_endless_timeout() {
         maps[0].insert(1, 2).unwrap();
         assert!(maps[0].flush(ENDLESS).await.is_complete());
         assert!(maps[1].refresh(ENDLESS).await.is_complete());
+        assert!(maps[2].close(ENDLESS).await.is_complete());
+
         assert!(node.leave(ENDLESS).await.unwrap().announced);
+    });
+}
+
+#[test]
+fn shutdown_accepts_an_endless_deadline() {
+    with_workers(async |world, _| {
+        let shutdown = GracefulShutdown::manual(&world.nodes[0]).deadline(ENDLESS);
+        let server = async {
+            shutdown.stop_serving().await;
+            io::Result::Ok(())
+        };
+
+        shutdown.begin();
+        let report = shutdown.run(server).await.unwrap();
+        assert!(report.announced && !report.requests_abandoned, "{report:?}");
     });
 }
 

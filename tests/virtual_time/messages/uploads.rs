@@ -119,3 +119,18 @@ fn upload_accepts_a_body_that_is_not_send_and_is_send_if_its_body_is() {
         assert_eq!(sendable.await.unwrap().len(), BODY_BYTES);
     });
 }
+
+#[cfg(feature = "full")]
+#[test]
+fn upload_forwards_the_payload_of_an_actix_web_request() {
+    use actix_web::test::TestRequest;
+    use actix_web::{FromRequest, web};
+
+    with_echo(async |world, _| {
+        let (request, mut raw) = TestRequest::post().set_payload("text").to_http_parts();
+        let payload = web::Payload::from_request(&request, &mut raw).await.unwrap();
+
+        let body = payload.map_err(io::Error::other);
+        assert_eq!(world.peer(1, 0).upload(&Work::default(), body).await.unwrap(), "text");
+    });
+}

@@ -416,6 +416,20 @@ fn flood_of_keys_stays_within_the_limit_and_does_not_reset_a_refused_client() {
 }
 
 #[test]
+fn limiter_accepts_an_endless_timeout() {
+    TestCluster::run(1, async |cluster| {
+        start(&cluster, 3, app(BURST, YEAR, |builder| builder.timeout(Duration::MAX))).await;
+        let limiters = ready_limiters(&cluster);
+
+        let mut allowed = BTreeMap::new();
+        for _ in 0..BURST {
+            check_all(&limiters, &mut allowed).await;
+        }
+        assert_eq!(allowed, keys().into_iter().map(|key| (key, BURST)).collect());
+    });
+}
+
+#[test]
 fn invalid_settings_are_refused_and_a_dropped_limiter_frees_its_name_and_its_keys() {
     TestCluster::run(1, async |cluster| {
         start(&cluster, 1, app(BURST, YEAR, |builder| builder)).await;

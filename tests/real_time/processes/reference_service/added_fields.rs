@@ -162,6 +162,9 @@ fn roll_out_and_back(mut deployment: Deployment, framework: &'static str) {
         assert_eq!(shopper.carts.map(|cart| cart.points), [points; USERS]);
     }
     assert!(!deployment.log_lines_with("erased fields that this release does not know: points").is_empty());
+    let warnings = deployment.log_lines_with(MOVED_TYPE);
+    let names_both_types = |line: &String| line.contains("first::Visit") && line.contains("second::Visit");
+    assert!(warnings.iter().any(names_both_types), "{warnings:?}");
     for words in ["ERROR", "were lost", "has not stopped in time", "Visit/1"] {
         let mut lines = deployment.log_lines_with(words);
         lines.retain(|line| !line.ends_with(CONNECTION_WHILE_STOPPING) && !line.contains(MOVED_TYPE));

@@ -334,6 +334,15 @@ fn child_actor_cannot_delete_the_state_of_its_parent() {
 }
 
 #[test]
+fn deletion_accepts_an_endless_timeout() {
+    TestCluster::run(1, async |cluster| {
+        cluster.start(1, auctions(KEPT)).await;
+        assert_eq!(bid(&cluster, Bid::Only).await, Ok(1));
+        assert_eq!(lot(&cluster).delete_state(Duration::MAX).await, Ok(true));
+    });
+}
+
+#[test]
 fn deletion_that_has_stopped_a_busy_actor_outlasts_its_caller() {
     TestCluster::run(1, async |cluster| {
         cluster.start(1, auctions(KEPT)).await;

@@ -1,5 +1,7 @@
 //! Changes of the key, of the label and from plaintext to encryption in a running cluster.
 
+use std::time::Duration;
+
 use actix_memberlist::{Cluster, EncryptionMode};
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
 
@@ -139,6 +141,17 @@ fn rotation_does_not_distribute_a_manually_installed_key() {
         assert_eq!((report.step, report.members, report.acknowledged), ("install", 4, 3));
         assert!(report.to_string().contains("installed manually"), "{report}");
         assert_eq!(keys(&world.nodes[3]), [key(1)]);
+    });
+}
+
+#[test]
+fn changes_accept_an_endless_timeout() {
+    paused(async {
+        let world = sealed(11, 3).await;
+        let node = &world.nodes[1];
+        assert_eq!(rotate(node, 2, Duration::MAX).await.unwrap().acknowledged, 3);
+        assert_eq!(node.relabel_cluster("new", Duration::MAX).await.unwrap().acknowledged, 3);
+        assert_eq!(node.seal_cluster(Duration::MAX).await.unwrap().acknowledged, 3);
     });
 }
 
