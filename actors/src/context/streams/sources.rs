@@ -131,7 +131,7 @@ impl StreamSources {
 
     /// Returns the memory budget that the streams from this address share.
     ///
-    /// A link keeps this budget after it has left, but the address gets a new one once it has no other stream.
+    /// An established link keeps this budget. If the address has no other stream, its next stream gets a new one.
     pub(crate) fn stream_memory(&self, from: SocketAddr) -> Option<Arc<Semaphore>> {
         self.source(from).map(|source| source.stream_memory.clone())
     }
