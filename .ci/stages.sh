@@ -148,6 +148,7 @@ stage_nightly-lint() {
     step cargo clippy -p actix-memberlist --features tls --locked -- -D warnings
     step cargo clippy -p actix-memberlist-services --features kubernetes --locked -- -D warnings
     step cargo clippy -p actix-memberlist-services --features actix-web --locked -- -D warnings
+    step cargo clippy -p actix-memberlist-services --features session,tower-sessions-0_15 --locked -- -D warnings
     step cargo clippy -p memberlist-examples --example axum --features axum --locked -- -D warnings
 }
 

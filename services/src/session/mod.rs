@@ -57,7 +57,7 @@
 //! `ClusterSessionStore::middleware`, `end_where` also misses a login that is in progress.
 
 // Each framework uses only a part of the core.
-#![cfg_attr(not(all(feature = "actix-session-0_12", feature = "tower-sessions-0_15")), allow(dead_code))]
+#![cfg_attr(not(all(feature = "actix-session-0_12", feature = "axum")), allow(dead_code))]
 
 #[cfg(any(feature = "actix-session-0_11", feature = "actix-session-0_12"))]
 mod actix;
