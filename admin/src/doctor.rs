@@ -155,8 +155,9 @@ fn path_findings(reports: &ReportsByName<'_>) -> Vec<Located> {
 /// Adds a finding about the members that did not respond to the request for a report, unless other findings
 /// explain why.
 fn add_unresponsive_members(findings: &mut Vec<Located>, responses: &Reports, local_name: &str) {
-    // A member that has admitted another node under this node's name refuses this node's requests.
-    if causes::blamed(findings, &[Kind::DuplicateName]).contains(local_name) {
+    // This node's own fault explains the silence. A member that has admitted another node under this node's name
+    // refuses its requests, and lost packets delay them.
+    if causes::blamed(findings, &[Kind::DuplicateName, Kind::Loss]).contains(local_name) {
         return;
     }
 
@@ -224,5 +225,18 @@ mod tests {
         let peer = report("n1", "UDP");
         let fallen_back = Report { findings: vec![finding(Kind::UdpFallback, "")], ..peer.clone() };
         assert_eq!([count(&udp, &peer), count(&udp, &fallen_back), count(&tcp, &fallen_back)], [1, 0, 1]);
+    }
+
+    #[test]
+    fn node_that_loses_packets_does_not_blame_a_peer_for_a_missing_report() {
+        let responses = Reports::from([("n3".to_owned(), Err(NoReport::Silent))]);
+        let is_peer_blamed = |local_name| {
+            let mut findings = vec![finding(Kind::Loss, "").blaming(&["n1"]).located_at("n1")];
+            add_unresponsive_members(&mut findings, &responses, local_name);
+            causes::blamed(&findings, &[Kind::Silent]).contains("n3")
+        };
+
+        assert!(!is_peer_blamed("n1"));
+        assert!(is_peer_blamed("n2"));
     }
 }

@@ -42,7 +42,8 @@ fn each_cause_is_reported_once_with_its_culprit_until_it_is_repaired() {
 
 #[test]
 fn each_single_fault_is_blamed_on_its_host_by_every_host() {
-    seeds(0..causes::KINDS).run(|seed| paused(run_single_fault(seed)));
+    let rounds = by_tier(1, 1, 20);
+    seeds(0..rounds * causes::KINDS).run(|seed| paused(run_single_fault(seed)));
 }
 
 async fn run_single_fault(seed: u64) {
