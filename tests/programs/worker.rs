@@ -11,6 +11,8 @@
 //! | `ask MILLISECONDS BYTES` | Sends one request of this duration and size. |
 //! | `fetch BYTES` | Sends one request for a response of this size. |
 //! | `upload MILLISECONDS` | Uploads a body that is quiet for this long in its middle. |
+//! | `expose` | Prints the address of a new worker. |
+//! | `resolve ADDRESS` | Sends one request to that address. |
 //! | `hold` | Sends one request that stays pending until its worker reads `release`. |
 //! | `release` | Lets this node's worker finish a held request. |
 //! | `start_pings` | Keeps the links to all peers busy with small messages of another type. |
@@ -125,6 +127,21 @@ async fn upload(node: Cluster, quiet_for: Duration) {
     );
 }
 
+#[cfg(not(feature = "before_0_1_6"))]
+async fn expose(node: Cluster) {
+    let name = node.view().local().name().to_owned();
+    let worker = handler_fn(async move |_: Work| name.clone());
+    let exposed = node.expose(worker).expect("the node should be running");
+    println!("{}", json!({ "event": "exposed", "address": exposed.address() }));
+    std::future::pending().await
+}
+
+#[cfg(not(feature = "before_0_1_6"))]
+async fn ask_address(node: Cluster, address: String) {
+    let address = serde_json::from_value(json!(address)).expect("any string is an address");
+    report(node.resolve(&address).ask(&Work::Held, REQUEST_TIMEOUT).await);
+}
+
 async fn echo(upload: Upload<Work>) -> String {
     let chunks: Vec<_> = upload.body.try_collect().await.unwrap_or_default();
     String::from_utf8_lossy(&chunks.concat()).into_owned()
@@ -197,6 +214,10 @@ async fn run_commands(node: Cluster, services: Services, release: Arc<Notify>) {
                     Duration::from_millis(millis.parse().expect("the duration should be a number"));
                 actix::spawn(upload(node.clone(), quiet_for));
             }
+            #[cfg(not(feature = "before_0_1_6"))]
+            ["expose"] => drop(actix::spawn(expose(node.clone()))),
+            #[cfg(not(feature = "before_0_1_6"))]
+            ["resolve", address] => drop(actix::spawn(ask_address(node.clone(), address.to_owned()))),
             ["hold"] => drop(actix::spawn(ask_once(services.clone(), Work::Held))),
             ["release"] => release.notify_one(),
             ["start_pings"] => drop(actix::spawn(send_pings(node.clone()))),

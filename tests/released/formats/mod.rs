@@ -15,6 +15,7 @@ use memberlist_tests::World;
 use memberlist_tests::directory::Directory;
 use memberlist_tests::wall_clock::WallClock;
 
+mod addresses;
 mod jobs;
 mod keyrings;
 mod leases;

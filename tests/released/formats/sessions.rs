@@ -29,6 +29,12 @@ const UNSEEN_SESSIONS: &str = "unseen.sessions";
 const UNSEEN_COOKIE_KEY: &str = "unseen.cookie-key";
 const UNSEEN_COOKIES: &str = "unseen-cookies.txt";
 
+/// The rules file after `end_all`, and the sessions that the call has missed or spared, with their cookies.
+const END_ALL_RULES: &str = "end-all.rules";
+const END_ALL_SESSIONS: &str = "end-all.sessions";
+const END_ALL_COOKIE_KEY: &str = "end-all.cookie-key";
+const END_ALL_COOKIES: &str = "end-all-cookies.txt";
+
 struct Shop {
     node: Cluster,
     store: ClusterSessionStore,
@@ -156,6 +162,59 @@ fn rules_of_each_release_end_the_sessions_that_their_author_never_saw() {
                 copy.write(COOKIE_KEY, files.bytes(UNSEEN_COOKIE_KEY));
                 let shop = Shop::start(lone_node_at(written_at(&rules)), 1, &copy).await;
                 assert_eq!(shop.users(&files.text(UNSEEN_COOKIES)).await, users);
+                shop.leave().await;
+            }
+        }
+    });
+}
+
+/// Returns the rule of `end_all`, beside a session of `ann` from before the call and one of `bob` from after it.
+async fn write_end_all() -> Directory {
+    let unseen = Directory::new();
+    let shop = Shop::start(lone_node(), 1, &unseen).await;
+    let ann = shop.request("ann", None).await.1.unwrap();
+    shop.leave().await;
+    let login_time = written_at(&fs::read(unseen.file(SESSIONS)).unwrap());
+
+    let author = Directory::new();
+    let shop = Shop::start(lone_node_at(login_time + secs(60)), 1, &author).await;
+    assert_eq!(shop.store.end_all().await.unwrap(), 0);
+    shop.leave().await;
+
+    // The replica with the session of `ann` receives the rule, and then serves the login of `bob`.
+    fs::copy(author.file(RULES), unseen.file(RULES)).unwrap();
+    let shop = Shop::start(lone_node_at(login_time + secs(120)), 1, &unseen).await;
+    let bob = shop.request("bob", None).await.1.unwrap();
+    shop.leave().await;
+
+    let written = Directory::new();
+    fs::copy(author.file(RULES), written.file(END_ALL_RULES)).unwrap();
+    fs::copy(unseen.file(SESSIONS), written.file(END_ALL_SESSIONS)).unwrap();
+    fs::copy(unseen.file(COOKIE_KEY), written.file(END_ALL_COOKIE_KEY)).unwrap();
+    written.write(END_ALL_COOKIES, format!("{ann}\n{bob}\n"));
+    written
+}
+
+#[test]
+fn end_all_of_each_release_ends_an_unseen_session_and_spares_a_later_login() {
+    in_real_time(async {
+        let current = write_end_all().await;
+        let names = [END_ALL_RULES, END_ALL_SESSIONS, END_ALL_COOKIE_KEY, END_ALL_COOKIES];
+        for files in Files::of_all(&current, &names) {
+            let rules = files.bytes(END_ALL_RULES);
+            let sessions = files.bytes(END_ALL_SESSIONS);
+            assert_same_form(&fs::read(current.file(END_ALL_RULES)).unwrap(), &rules);
+
+            for (rules, users) in [(None, ["ann", "bob"]), (Some(&rules), ["", "bob"])] {
+                let copy = Directory::new();
+                copy.write(SESSIONS, &sessions);
+                copy.write(COOKIE_KEY, files.bytes(END_ALL_COOKIE_KEY));
+                if let Some(rules) = rules {
+                    copy.write(RULES, rules);
+                }
+
+                let shop = Shop::start(lone_node_at(written_at(&sessions)), 1, &copy).await;
+                assert_eq!(shop.users(&files.text(END_ALL_COOKIES)).await, users);
                 shop.leave().await;
             }
         }

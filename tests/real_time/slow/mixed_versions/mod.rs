@@ -1,5 +1,5 @@
 //! Clusters that mix released versions with the current code. `tests/released/run` builds the released
-//! programs and runs these tests. It selects the tests of a release by their module, such as `v0_1_5`.
+//! programs and runs these tests. It selects the tests of a release by their module, such as `v0_1_6`.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -38,9 +38,13 @@ macro_rules! since_0_1_4 {
     ($($tests:tt)+) => { tests_against!(v0_1_4, "0.1.4", $($tests)+); since_0_1_5!($($tests)+); };
 }
 macro_rules! since_0_1_5 {
-    ($($tests:tt)+) => { tests_against!(v0_1_5, "0.1.5", $($tests)+); };
+    ($($tests:tt)+) => { tests_against!(v0_1_5, "0.1.5", $($tests)+); since_0_1_6!($($tests)+); };
+}
+macro_rules! since_0_1_6 {
+    ($($tests:tt)+) => { tests_against!(v0_1_6, "0.1.6", $($tests)+); };
 }
 
+mod addresses;
 mod agents;
 mod backups;
 mod job_commands;

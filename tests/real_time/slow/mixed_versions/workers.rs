@@ -9,8 +9,8 @@ use serde_json::Value;
 
 use super::released;
 
-const CALLER: usize = 0;
-const WORKER: usize = 1;
+pub(super) const CALLER: usize = 0;
+pub(super) const WORKER: usize = 1;
 
 /// One request of this size fills a handler's queue, so the receiver pauses the sender.
 const LARGE_BYTES: usize = 5_000_000;
@@ -26,7 +26,7 @@ since_0_1_4!(
     release_reads_an_upload,
 );
 
-fn start(caller: &Executable, worker: &Executable) -> Agents {
+pub(super) fn start(caller: &Executable, worker: &Executable) -> Agents {
     let mut agents = Agents::default();
     agents.start(WORKER, worker, None, &[]);
     agents.start(CALLER, caller, Some(WORKER), &["--role", "caller"]);
