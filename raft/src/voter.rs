@@ -28,7 +28,6 @@ mod codec;
 mod compaction;
 mod disk;
 mod file;
-mod follower;
 mod log;
 mod machine;
 mod network;
@@ -289,7 +288,7 @@ impl Timing {
             // The `compaction` module triggers snapshots and purges, based on the log size in bytes.
             snapshot_policy: openraft::SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
-            backoff: "50ms ...500ms".to_owned(),
+            backoff: Some("50ms ...500ms".to_owned()),
             ..openraft::Config::default()
         }
     }

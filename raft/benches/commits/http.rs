@@ -6,12 +6,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use actix_memberlist_raft::testing::openraft::async_runtime::WatchReceiver;
 use actix_memberlist_raft::testing::openraft::errors::{
     RPCError, ReplicationClosed, StreamingError, Unreachable,
 };
 use actix_memberlist_raft::testing::openraft::network::RPCOption;
 use actix_memberlist_raft::testing::openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
 use actix_memberlist_raft::testing::openraft::type_config::TypeConfigExt;
 use actix_memberlist_raft::testing::openraft::type_config::alias::{SnapshotOf, VoteOf};
@@ -55,13 +56,17 @@ pub(crate) async fn voter(name: &str, file: PathBuf) -> Result<(), Error> {
 }
 
 async fn answer(raft: Raft<Types, Machine>, what: &str, body: Bytes) -> Result<Bytes, Failure> {
+    let vote_request = || {
+        let local_vote = raft.metrics().borrow_watched().vote;
+        decode::<RequestVote>(&body).map(|message| message.request(local_vote))
+    };
     Ok(match what {
         "write" => raft.client_write(Command(body)).await?.data.0?,
         "append" => {
             encode(&Appended::from(raft.append_entries(decode::<Append>(&body)?.into_request()?).await?))?
         }
-        "vote" => encode(&Ballot::from(raft.vote(decode::<RequestVote>(&body)?.request()).await?))?,
-        "pre-vote" => encode(&Ballot::from(raft.pre_vote(decode::<RequestVote>(&body)?.request()).await?))?,
+        "vote" => encode(&Ballot::from(raft.vote(vote_request()?).await?))?,
+        "pre-vote" => encode(&Ballot::from(raft.pre_vote(vote_request()?).await?))?,
         "snapshot" => {
             let (vote, meta, snapshot): (Vote, SnapshotMeta, Bytes) = decode(&body)?;
             let snapshot = Snapshot { meta: meta.try_into()?, snapshot };
@@ -132,12 +137,10 @@ impl RaftNetworkV2<Types> for Client {
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Rpc<AppendEntriesResponse<Types>> {
-        Ok(self
-            .post::<Appended>("append", Append::new(0, &request))
-            .await
-            .map_err(Unreachable::from_string)?
-            .into())
+    ) -> Rpc<AppendResult<Types>> {
+        let appended = self.post::<Appended>("append", Append::new(0, &request)).await;
+        let appended = appended.map_err(Unreachable::from_string)?;
+        Ok(appended.into_result(&request).map_err(Unreachable::from_string)?)
     }
 
     async fn vote(&mut self, request: VoteRequest<Types>, _: RPCOption) -> Rpc<VoteResponse<Types>> {

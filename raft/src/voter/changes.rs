@@ -187,7 +187,7 @@ async fn finish_interrupted_change(session: &Session) -> Result<(), Failure> {
         return Err(Failure::NotLeader);
     }
 
-    let learners: BTreeSet<_> = membership.learner_ids().collect();
+    let learners: BTreeSet<_> = membership.non_write_voter_ids().collect();
     if !learners.is_empty() {
         commit_change(session, ChangeMembers::RemoveNodes(learners)).await.map_err(|_| Failure::NotLeader)?;
     }

@@ -9,8 +9,10 @@
 
 use std::error::Error;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
+use actix_memberlist::internal::lock;
 use bytes::Bytes;
 use openraft::storage::IOFlushed;
 use openraft::type_config::TypeConfigExt;
@@ -19,6 +21,7 @@ use redb::{Database, ReadableDatabase, ReadableTable, Table, TableDefinition};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use super::random::Random;
 use super::records;
@@ -89,7 +92,13 @@ enum DiskRequest {
 /// A handle to the task that writes the voter's file. The task's queue is unbounded, because the queued
 /// entries are already held in memory by the log.
 #[derive(Clone)]
-pub(super) struct Disk(mpsc::UnboundedSender<DiskRequest>);
+pub(super) struct Disk {
+    requests: mpsc::UnboundedSender<DiskRequest>,
+    commit_start: CommitStart,
+}
+
+/// The time at which the running transaction began, if there is one.
+type CommitStart = Arc<Mutex<Option<Instant>>>;
 
 impl Disk {
     /// Opens and reads the file. A new file gets a new voter id.
@@ -100,14 +109,20 @@ impl Disk {
         });
         let (database, contents) = opened.await?;
 
-        let (sender, requests) = mpsc::unbounded_channel();
-        Types::spawn(write_until_closed(Arc::new(database), requests));
-        Ok((Self(sender), contents))
+        let (requests, receiver) = mpsc::unbounded_channel();
+        let commit_start = CommitStart::default();
+        Types::spawn(write_until_closed(Arc::new(database), receiver, commit_start.clone()));
+        Ok((Self { requests, commit_start }, contents))
+    }
+
+    /// Returns how long the running transaction has taken so far, or zero if the disk is idle.
+    pub(super) fn busy_for(&self) -> Duration {
+        lock(&self.commit_start).map_or(Duration::ZERO, |start| start.elapsed())
     }
 
     /// Queues a write, and notifies `done` when the write is durable.
     pub(super) fn queue(&self, write: Write, done: IOFlushed<Types>) -> io::Result<()> {
-        self.0.send(DiskRequest::Write(write, done)).map_err(|_| closed())
+        self.requests.send(DiskRequest::Write(write, done)).map_err(|_| closed())
     }
 
     /// Performs a write, and waits until it is durable.
@@ -132,7 +147,7 @@ impl Disk {
     /// Flushes the queued writes and closes the file.
     pub(super) async fn close(&self) {
         let (done, closed) = Types::oneshot();
-        if self.0.send(DiskRequest::Close(IOFlushed::signal(done))).is_ok() {
+        if self.requests.send(DiskRequest::Close(IOFlushed::signal(done))).is_ok() {
             let _ = closed.await;
         }
     }
@@ -176,7 +191,11 @@ impl Batch {
 }
 
 /// Commits each batch of waiting writes in one transaction, until the file is closed.
-async fn write_until_closed(database: Arc<Database>, mut requests: mpsc::UnboundedReceiver<DiskRequest>) {
+async fn write_until_closed(
+    database: Arc<Database>,
+    mut requests: mpsc::UnboundedReceiver<DiskRequest>,
+    commit_start: CommitStart,
+) {
     let mut received = Vec::new();
     let mut last_commit = Ok(());
     let mut close_request = None;
@@ -188,7 +207,9 @@ async fn write_until_closed(database: Arc<Database>, mut requests: mpsc::Unbound
         // After a failure, all later writes fail with the same error, because the log would have a gap.
         if last_commit.is_ok() && !writes.is_empty() {
             let database = database.clone();
+            *lock(&commit_start) = Some(Instant::now());
             last_commit = blocking(move || commit(&database, &writes)).await;
+            *lock(&commit_start) = None;
         }
         for done in batch.waiters {
             let outcome = last_commit.clone().map_err(|why| io::Error::other(format!("its file {why}")));

@@ -77,16 +77,6 @@ impl Log {
         lock(&self.memory)
     }
 
-    /// Returns `true` if `vote` is the vote on disk, and the log has or had the entry `id`.
-    pub(super) fn has(&self, vote: Vote, id: Option<LogId>) -> bool {
-        let memory = self.memory();
-        let has_entry = |id: LogId| match memory.entries.get(&id.index) {
-            Some(entry) => entry.log_id == id,
-            None => id.index < memory.purged.next_index(),
-        };
-        memory.vote == Some(vote) && id.is_none_or(has_entry)
-    }
-
     /// Marks the log entries up to and including index `last` as overdue for purging. Overdue entries are not
     /// replicated, so a follower that still needs them receives a snapshot instead.
     pub(super) fn set_overdue(&self, last: u64) {
@@ -156,7 +146,6 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        // The disk comes first, because `has` relies on the vote in memory being durable.
         self.disk.write(Write::Vote(*vote)).await?;
         self.memory().vote = Some(*vote);
         Ok(())

@@ -5,12 +5,10 @@
 //! incompatible types, a follower that has lost entries which it had acknowledged (a reversion), and a follower that
 //! lags so far behind that it delays log compaction.
 
-use std::collections::VecDeque;
 use std::future::ready;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
-use actix_memberlist::internal::lock;
 use actix_memberlist::{AskError, Cause, NotSent, Peer, PeerMessage};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
@@ -18,7 +16,7 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{LogIdOptionExt, RaftNetworkFactory, RaftNetworkV2};
@@ -27,7 +25,7 @@ use super::log::Log;
 use super::peer_types::PeerTypes;
 use super::reversions::Reversions;
 use super::rpc::{Append, Heartbeat, Install, RequestVote, Transfer};
-use super::types::{LogId, Node, Snapshot, Types, Vote};
+use super::types::{Node, Snapshot, Types, Vote};
 use crate::group::Group;
 use crate::schemas::Part;
 
@@ -127,7 +125,7 @@ impl Client {
         &self,
         request: &AppendEntriesRequest<Types>,
         option: &RPCOption,
-    ) -> Rpc<AppendEntriesResponse<Types>> {
+    ) -> Rpc<AppendResult<Types>> {
         let vote = request.vote;
         self.check_not_reverted(vote)?;
         // Read before the request is sent. An entry that the follower acknowledges later may not have been in its
@@ -145,76 +143,22 @@ impl Client {
             self.ask(append, APPEND_TIMEOUT.max(option.hard_ttl())).await?
         };
 
-        let response = AppendEntriesResponse::from(appended);
-        match response {
-            AppendEntriesResponse::Success => {
-                self.reversions.acknowledge(self.id, vote, last_log_id(request));
-            }
-            AppendEntriesResponse::PartialSuccess(last) => self.reversions.acknowledge(self.id, vote, last),
-            AppendEntriesResponse::Conflict if covers(acknowledged, request.prev_log_id) => {
+        let result = appended.into_result(request).map_err(|why| self.unreachable(why))?;
+        match result {
+            Ok(last) => self.reversions.acknowledge(self.id, vote, last),
+            Err(AppendError::Conflict { log_id, .. }) if Some(log_id) <= acknowledged => {
                 // The follower lacks an entry that it had acknowledged.
                 let why = self.reversions.report(self.id, vote, &self.group.name, &self.name);
                 return Err(self.unreachable(why).into());
             }
-            _ => {}
+            Err(_) => {}
         }
-        Ok(response)
-    }
-
-    /// Sends one request of a pipeline.
-    async fn append_in_pipeline(
-        &self,
-        request: AppendEntriesRequest<Types>,
-        option: RPCOption,
-    ) -> Rpc<StreamAppendResult<Types>> {
-        let response = self.append(&request, &option).await?;
-        // A conflict refers to the preceding entry, so it is invalid for a request that starts the log.
-        if response.is_conflict() && request.prev_log_id.is_none() {
-            return Err(self.unreachable("follower reported a conflict before the first entry").into());
-        }
-        Ok(response.into_stream_result(request.prev_log_id, last_log_id(&request)))
+        Ok(result)
     }
 
     /// Fails if the target voter is known to have lost entries that it had acknowledged.
     fn check_not_reverted(&self, vote: Vote) -> Result<(), Unreachable<Types>> {
         self.reversions.check(self.id, vote).map_err(|why| self.unreachable(why))
-    }
-}
-
-/// Returns `true` if a log that ends at `last` includes `entry`.
-fn covers(last: Option<LogId>, entry: Option<LogId>) -> bool {
-    last.zip(entry).is_some_and(|(last, entry)| entry <= last)
-}
-
-/// Returns the entry at which the follower's log matches the leader's once the request has succeeded.
-fn last_log_id(request: &AppendEntriesRequest<Types>) -> Option<LogId> {
-    request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)
-}
-
-/// The last log id of each unanswered request in a pipeline of append requests. Used to suppress responses
-/// that openraft would misinterpret.
-///
-/// Several requests can end with the same log entry, for example when empty requests follow. openraft treats
-/// a response to one of them as acknowledging them all. It then assumes that the follower still accepted this
-/// leader when the later requests were sent. A deposed leader could therefore serve stale reads. To prevent
-/// that, only the response to the last of these requests is passed to openraft.
-#[derive(Clone, Default)]
-struct InFlight(Arc<Mutex<VecDeque<Option<LogId>>>>);
-
-impl InFlight {
-    fn requests(&self) -> MutexGuard<'_, VecDeque<Option<LogId>>> {
-        lock(&self.0)
-    }
-
-    /// Marks the oldest in-flight append request as answered. Returns `true` if openraft should receive the
-    /// response, which excludes a success if the next request ends with no later log entry.
-    fn complete(&self, response: &Rpc<StreamAppendResult<Types>>) -> bool {
-        let mut requests = self.requests();
-        let Some(completed_end) = requests.pop_front() else { return true };
-        // An end of `None` stands for an empty log, and precedes every entry.
-        let next_adds_no_entry = requests.front().is_some_and(|next_end| *next_end <= completed_end);
-        let is_success = matches!(response, Ok(Ok(_)));
-        !(is_success && next_adds_no_entry)
     }
 }
 
@@ -225,7 +169,7 @@ impl RaftNetworkV2<Types> for Client {
         &mut self,
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Rpc<AppendEntriesResponse<Types>> {
+    ) -> Rpc<AppendResult<Types>> {
         self.append(&request, &option).await
     }
 
@@ -235,22 +179,17 @@ impl RaftNetworkV2<Types> for Client {
         &'s mut self,
         requests: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Rpc<BoxStream<'s, Rpc<StreamAppendResult<Types>>>>>
+    ) -> BoxFuture<'s, Rpc<BoxStream<'s, Rpc<AppendResult<Types>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
         let client = &*self;
-        let in_flight = InFlight::default();
-        let send = {
-            let in_flight = in_flight.clone();
-            move |request| {
-                in_flight.requests().push_back(last_log_id(&request));
-                client.append_in_pipeline(request, option.clone())
-            }
+        let send = move |request| {
+            let option = option.clone();
+            async move { client.append(&request, &option).await }
         };
 
         let responses = requests.map(send).buffered(PIPELINE);
-        let responses = responses.filter(move |response| ready(in_flight.complete(response)));
         Box::pin(ready(Ok(responses.boxed())))
     }
 

@@ -6,11 +6,11 @@
 
 use actix::Message;
 use actix_memberlist::{Lane, PeerMessage};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, VoteRequest, VoteResponse};
 use serde::{Deserialize, Serialize};
 
 use super::records::{Entry, LogId, SnapshotMeta, Vote};
-use super::types::Types;
+use super::types::{self, Types};
 
 /// Raft's AppendEntries request. Every such request is sent in the bulk lane of the link, whatever its size,
 /// so that pipelined requests arrive in order.
@@ -78,25 +78,31 @@ pub enum Appended {
     Outvoted(Vote),
 }
 
-impl From<AppendEntriesResponse<Types>> for Appended {
-    fn from(response: AppendEntriesResponse<Types>) -> Self {
-        match response {
-            AppendEntriesResponse::Success => Self::All,
-            AppendEntriesResponse::PartialSuccess(last) => Self::UpTo(last.map(Into::into)),
-            AppendEntriesResponse::Conflict => Self::Conflict,
-            AppendEntriesResponse::HigherVote(vote) => Self::Outvoted(vote.into()),
+impl From<AppendResult<Types>> for Appended {
+    fn from(result: AppendResult<Types>) -> Self {
+        match result {
+            // A follower accepts all entries of a request, or none.
+            Ok(_) => Self::All,
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::Outvoted(vote.into()),
         }
     }
 }
 
-impl From<Appended> for AppendEntriesResponse<Types> {
-    fn from(appended: Appended) -> Self {
-        match appended {
-            Appended::All => Self::Success,
-            Appended::UpTo(last) => Self::PartialSuccess(last.map(Into::into)),
-            Appended::Conflict => Self::Conflict,
-            Appended::Outvoted(vote) => Self::HigherVote(vote.into()),
-        }
+impl Appended {
+    /// Converts the response to `request` into an openraft result. Fails if the response is impossible.
+    pub fn into_result(self, request: &AppendEntriesRequest<Types>) -> Result<AppendResult<Types>, String> {
+        Ok(match self {
+            Self::All => Ok(request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)),
+            Self::UpTo(last) => Ok(last.map(Into::into)),
+            Self::Conflict => {
+                let log_id =
+                    request.prev_log_id.ok_or("follower reported a conflict before the first entry")?;
+                // The message carries no hint, so the leader finds the common entries by binary search.
+                Err(AppendError::Conflict { log_id, hint: None })
+            }
+            Self::Outvoted(vote) => Err(AppendError::HigherVote(vote.into())),
+        })
     }
 }
 
@@ -125,14 +131,18 @@ impl RequestVote {
     pub fn new(to: u64, is_pre_vote: bool, request: &VoteRequest<Types>) -> Self {
         let vote = request.vote.into();
         let last = request.last_log_id.map(Into::into);
-        Self { to, is_pre_vote, vote, last, is_transfer: request.leadership_transfer }
+        Self { to, is_pre_vote, vote, last, is_transfer: request.leadership_transfer_from.is_some() }
     }
 
-    /// Returns the openraft request.
-    pub fn request(&self) -> VoteRequest<Types> {
+    /// Returns the openraft request for a voter whose current vote is `local_vote`.
+    ///
+    /// The message does not name the leader that has asked for a transfer, so the voter assumes its own leader. A delayed
+    /// transfer can thus end another leader's lease early. That is safe, because reads do not rely on the lease.
+    pub fn request(&self, local_vote: types::Vote) -> VoteRequest<Types> {
         let vote = self.vote.into();
         let last_log_id = self.last.map(Into::into);
-        VoteRequest { vote, last_log_id, leadership_transfer: self.is_transfer }
+        let leadership_transfer_from = self.is_transfer.then_some(local_vote);
+        VoteRequest { vote, last_log_id, leadership_transfer_from }
     }
 }
 

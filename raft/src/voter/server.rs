@@ -19,13 +19,17 @@ use super::machine::MAX_SNAPSHOT;
 use super::rpc::{Append, Appended, Ballot, HasSeenGroup, Heartbeat, Install, RequestVote, Transfer};
 use super::session::Session;
 use super::types::{Snapshot, Vote};
-use super::{VoterBuilder, follower, records};
+use super::{VoterBuilder, records};
 use crate::messages::{Call, Describe, Failure, Inquiry, Reply, State};
 use crate::schemas::Part;
 use crate::status::Role;
 
 /// The timeout for a client request that arrives without a deadline.
 const DEFAULT_CALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long a follower keeps acknowledging heartbeats while one write to its disk is pending. After this time, the
+/// leader must see that the follower is unavailable.
+const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The default capacity of an actor's mailbox.
 const MAILBOX: usize = 16;
@@ -156,9 +160,7 @@ impl Handler<Append> for Server {
     type Result = ResponseFuture<Result<Appended, String>>;
 
     fn handle(&mut self, append: Append, _: &mut Context<Self>) -> Self::Result {
-        self.answer(append.to, async |session| {
-            follower::append(session, append.into_request()?).await.map(Into::into)
-        })
+        self.answer(append.to, async |session| session.append(append).await)
     }
 }
 
@@ -167,7 +169,12 @@ impl Handler<Heartbeat> for Server {
 
     fn handle(&mut self, Heartbeat(append): Heartbeat, _: &mut Context<Self>) -> Self::Result {
         self.answer(append.to, async |session| {
-            follower::heartbeat(session, append.into_request()?).await.map(Into::into)
+            // openraft receives the heartbeat in any case, because the heartbeat resets the election timer.
+            let appended = session.append(append).await?;
+            if matches!(appended, Appended::All) && session.store.disk.busy_for() >= DISK_STALL_TIMEOUT {
+                return Err(format!("its disk has not completed a write for {DISK_STALL_TIMEOUT:?}"));
+            }
+            Ok(appended)
         })
     }
 }
@@ -176,8 +183,9 @@ impl Handler<RequestVote> for Server {
     type Result = ResponseFuture<Result<Ballot, String>>;
 
     fn handle(&mut self, request_vote: RequestVote, _: &mut Context<Self>) -> Self::Result {
-        self.answer(request_vote.to, async move |Session { raft, .. }| {
-            let request = request_vote.request();
+        self.answer(request_vote.to, async move |session| {
+            let raft = &session.raft;
+            let request = request_vote.request(session.metrics(|metrics| metrics.vote));
             let response = if request_vote.is_pre_vote {
                 raft.pre_vote(request).await
             } else {
@@ -227,7 +235,8 @@ impl Handler<Upload<Install>> for Server {
             };
 
             let snapshot = Snapshot { snapshot: state, meta: head.meta.try_into()? };
-            follower::install(session, vote, snapshot).await.map(Into::into)
+            let response = session.raft.install_full_snapshot(vote, snapshot).await;
+            response.map(|response| response.vote.into()).map_err(|error| error.to_string())
         })
     }
 }

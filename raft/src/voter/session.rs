@@ -20,6 +20,7 @@ use super::panics::TaskPanics;
 use super::peer_types::PeerTypes;
 use super::random::Random;
 use super::reversions::Reversions;
+use super::rpc::{Append, Appended};
 use super::types::{Command, Outcome, Types};
 use super::{Timing, VoterBuilder, stored_types};
 use crate::group::Group;
@@ -99,8 +100,6 @@ pub(super) struct Session {
     /// Whether this voter has seen another voter's log, or a message for a previous file of this node. It
     /// applies only while the log is empty.
     pub(super) has_seen_group: Cell<bool>,
-    /// When this voter, as a follower, last knew that all its writes were on disk.
-    pub(super) last_flushed: Cell<tokio::time::Instant>,
 }
 
 impl Session {
@@ -129,7 +128,11 @@ impl Session {
             Ok(raft) => raft,
             Err(error) => {
                 store.disk.close().await;
-                return Err(format!("cannot be used to start Raft: {}", reason(&error)));
+                let why = match error {
+                    RaftError::Fatal(fatal) => reason(&fatal),
+                    RaftError::APIError(invalid_config) => invalid_config.to_string(),
+                };
+                return Err(format!("cannot be used to start Raft: {why}"));
             }
         };
 
@@ -149,7 +152,6 @@ impl Session {
             next_snapshot: Notify::new(),
             bootstrap_obstacle: RefCell::default(),
             has_seen_group: Cell::new(false),
-            last_flushed: Cell::new(tokio::time::Instant::now()),
         })
     }
 
@@ -195,6 +197,12 @@ impl Session {
                 tracing::info!(group = &*self.group.name, leader = %leader.name, term, "new leader elected");
             }
         }
+    }
+
+    /// Passes a leader's entries or heartbeat to openraft. An acknowledged entry is on disk.
+    pub(super) async fn append(&self, append: Append) -> Result<Appended, String> {
+        let result = self.raft.append_entries(append.into_request()?).await;
+        result.map(Into::into).map_err(|error| error.to_string())
     }
 
     pub(super) async fn write(&self, command: Bytes) -> Result<Bytes, Failure> {

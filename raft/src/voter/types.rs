@@ -13,13 +13,13 @@ openraft::declare_raft_types!(
 );
 
 pub(super) type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, u64>;
-pub(super) type Entry = openraft::Entry<LeaderId, openraft::EntryPayload<Command, u64, Node>>;
+pub(super) type Entry = openraft::Entry<LeaderId, openraft::EntryPayload<Command, Membership>>;
 pub(super) type LogId = openraft::LogId<LeaderId>;
 pub(super) type Vote = openraft::Vote<LeaderId>;
 pub(super) type Membership = openraft::Membership<u64, Node>;
-pub(super) type StoredMembership = openraft::StoredMembership<LeaderId, u64, Node>;
-pub(super) type SnapshotMeta = openraft::SnapshotMeta<LeaderId, u64, Node>;
-pub(super) type Snapshot = openraft::Snapshot<LeaderId, u64, Node, Bytes>;
+pub(super) type StoredMembership = openraft::StoredMembership<LeaderId, Membership>;
+pub(super) type SnapshotMeta = openraft::SnapshotMeta<LeaderId, Membership>;
+pub(super) type Snapshot = openraft::Snapshot<LeaderId, Membership, Bytes>;
 
 /// An encoded command. `Debug` and `Display` show only its length, because openraft logs commands.
 #[derive(Clone)]

@@ -1,13 +1,13 @@
-//! The acknowledgements of a follower while its disk is stalled.
+//! The responses of a follower while its disk is stalled, or while its leader has a lease.
 
 use std::pin::pin;
 use std::time::Duration;
 
 use actix_memberlist::Peer;
 use actix_memberlist_raft::Rows;
-use actix_memberlist_raft::testing::openraft::raft::AppendEntriesRequest;
+use actix_memberlist_raft::testing::openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
 use actix_memberlist_raft::testing::openraft::{Snapshot, SnapshotMeta, Vote};
-use actix_memberlist_raft::testing::{Append, Appended, Heartbeat, Install, encode, handler_id};
+use actix_memberlist_raft::testing::{Append, Appended, Heartbeat, Install, RequestVote, encode, handler_id};
 use futures_util::{poll, stream};
 use memberlist_tests::{ms, paused, secs};
 use tokio::task::yield_now;
@@ -83,9 +83,9 @@ impl Leader {
     }
 
     /// Returns `None` if the follower does not respond.
-    async fn heartbeat(&self, term: u64, previous: u64) -> Option<Appended> {
+    async fn heartbeat(&self, term: u64, previous: u64) -> Option<Result<Appended, String>> {
         let heartbeat = Heartbeat(self.request(term, Some(previous), Vec::new()));
-        drive(ms(200), self.follower.ask(&heartbeat, secs(1))).await.map(|answer| answer.unwrap().unwrap())
+        drive(ms(200), self.follower.ask(&heartbeat, secs(1))).await.map(|answer| answer.unwrap())
     }
 }
 
@@ -96,13 +96,20 @@ fn heartbeat_is_acknowledged_early_only_for_a_stored_vote_and_entry_and_not_fore
         let stall = leader.group.disks[0].stall();
         let mut append = pin!(leader.append(Some(0), entry(1, 1)));
         assert!(drive(ms(200), &mut append).await.is_none());
-        assert!(matches!(leader.heartbeat(1, 0).await, Some(Appended::All)));
-        assert!(matches!(leader.heartbeat(1, 5).await, Some(Appended::Conflict)));
-        assert!(matches!(leader.heartbeat(0, 0).await, Some(Appended::Outvoted(_))));
-        assert!(drive(secs(10), &mut append).await.is_none());
-        assert!(leader.heartbeat(1, 0).await.is_none(), "the disk has been stalled for too long");
+        assert!(matches!(leader.heartbeat(1, 0).await, Some(Ok(Appended::All))));
+        assert!(matches!(leader.heartbeat(1, 5).await, Some(Ok(Appended::Conflict))));
+        assert!(matches!(leader.heartbeat(0, 0).await, Some(Ok(Appended::Outvoted(_)))));
+
+        assert!(drive(secs(9), &mut append).await.is_none());
+        assert!(matches!(leader.heartbeat(1, 0).await, Some(Ok(Appended::All))));
+        assert!(drive(secs(1), &mut append).await.is_none());
+        let refusal = leader.heartbeat(1, 0).await.and_then(Result::err);
+        assert_eq!(refusal.as_deref(), Some("its disk has not completed a write for 10s"));
+        assert!(matches!(leader.heartbeat(0, 0).await, Some(Ok(Appended::Outvoted(_)))));
+
         drop(stall);
         assert!(matches!(append.await, Appended::All));
+        assert!(matches!(leader.heartbeat(1, 1).await, Some(Ok(Appended::All))));
 
         let _stall = leader.group.disks[0].stall();
         assert!(leader.heartbeat(2, 1).await.is_none(), "the new vote is not on disk");
@@ -126,5 +133,22 @@ fn snapshot_of_entries_in_the_log_is_acknowledged_only_after_they_are_flushed() 
         assert!(drive(secs(1), &mut upload).await.is_none(), "acknowledged before the flush");
         drop(stall);
         assert!(upload.await.unwrap().is_ok());
+    });
+}
+
+/// The follower has missed the leader's own message about the transfer, which would have ended the lease.
+#[test]
+fn vote_is_granted_during_the_lease_only_for_a_transfer() {
+    paused(async {
+        let leader = Leader::start().await;
+        let is_granted = async |leadership_transfer_from| {
+            let last_log_id = Some(entry(0, 1).log_id);
+            let request = VoteRequest { vote: Vote::new(2, 2), last_log_id, leadership_transfer_from };
+            let ballot = leader.follower.ask(&RequestVote::new(leader.id, false, &request), secs(1)).await;
+            VoteResponse::from(ballot.unwrap().unwrap()).vote_granted
+        };
+
+        assert!(!is_granted(None).await);
+        assert!(is_granted(Some(Vote::new_committed(1, 1))).await);
     });
 }

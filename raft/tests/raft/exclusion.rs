@@ -53,7 +53,8 @@ impl Target {
         let vote = Vote::new_committed(term, 1);
         let append =
             AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
-        let ballot = VoteRequest { vote: Vote::new(term, 1), last_log_id: None, leadership_transfer: true };
+        let leadership_transfer_from = Some(vote);
+        let ballot = VoteRequest { vote: Vote::new(term, 1), last_log_id: None, leadership_transfer_from };
         tokio::join!(
             async { self.peer.ask(&Append::new(self.id, &append), secs(1)).await.is_ok() },
             async { self.peer.ask(&Heartbeat(Append::new(self.id, &append)), secs(1)).await.is_ok() },

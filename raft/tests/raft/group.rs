@@ -6,7 +6,7 @@ use actix_memberlist::testing::TaskSet;
 use actix_memberlist::{Cluster, ClusterBuilder, Config};
 use actix_memberlist_raft::RowChange::CompareAndSwap;
 use actix_memberlist_raft::testing::openraft::impls::leader_id_adv::LeaderId;
-use actix_memberlist_raft::testing::openraft::{self, EntryPayload, LogId};
+use actix_memberlist_raft::testing::openraft::{self, EntryPayload, LogId, Membership};
 use actix_memberlist_raft::testing::{Command, Node, encode};
 use actix_memberlist_raft::{Raft, RaftError, Role, Rows, StateMachine, Status, Voter};
 use bytes::Bytes;
@@ -188,7 +188,7 @@ pub async fn swap(
     raft.write(&CompareAndSwap(key.to_owned(), number, value.into()), TIMEOUT).await.map(Option::unwrap)
 }
 
-pub type Entry = openraft::Entry<LeaderId<u64, u64>, EntryPayload<Command, u64, Node>>;
+pub type Entry = openraft::Entry<LeaderId<u64, u64>, EntryPayload<Command, Membership<u64, Node>>>;
 
 /// Returns a log entry that voter 1 wrote in term 1. Its command has a value of `len` bytes.
 pub fn entry(index: u64, len: usize) -> Entry {

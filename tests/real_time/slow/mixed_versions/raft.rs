@@ -1,5 +1,5 @@
-//! Raft replication between voters of a release and of the current code, and compatibility with that
-//! release's files.
+//! Raft replication between voters of a release and of the current code, and each version's use of the
+//! other's files.
 
 use memberlist_tests::agents::name;
 use serde_json::{Value, json};
@@ -84,30 +84,49 @@ fn current_leader_replicates_its_log_and_snapshot_to_a_released_voter(release: &
     replicate(release, Version::Current, Version::Released);
 }
 
-fn raft_files_of_the_release_keep_their_snapshot_log_and_voters(release: &'static str) {
-    let mut journal = Journal::start(release, [Version::Released; 3]);
+/// Restarts all voters with the version `reader`, on the files that the version `writer` has left.
+fn reopen(release: &'static str, writer: Version, reader: Version) {
+    let mut journal = Journal::start(release, [writer; 3]);
     journal.append_until_compacted(0);
     journal.append_through(0, 3);
     let ids = |status: Value| -> Vec<Value> {
         status["voters"].as_array().unwrap().iter().map(|voter| voter["id"].clone()).collect()
     };
-    let released_ids = ids(journal.replicas.wait_for_voters());
+    let original_ids = ids(journal.replicas.wait_for_voters());
 
     // No process survives, so the files are the only source of the state.
     for number in REPLICAS {
         journal.replicas.kill(number);
     }
     for number in REPLICAS {
-        journal.replicas.start(number, Version::Current);
+        journal.replicas.start(number, reader);
     }
-    assert_eq!(ids(journal.replicas.wait_for_voters()), released_ids);
+    assert_eq!(ids(journal.replicas.wait_for_voters()), original_ids);
     journal.check();
     journal.append_through(1, 3);
     journal.check();
 }
 
-since_0_1_2!(
+fn raft_files_of_the_release_keep_their_snapshot_log_and_voters(release: &'static str) {
+    reopen(release, Version::Released, Version::Current);
+}
+
+fn current_raft_files_keep_their_snapshot_log_and_voters_in_a_rollback(release: &'static str) {
+    reopen(release, Version::Current, Version::Released);
+}
+
+// The redb of 0.1.2 cannot open a file that a later version has created.
+tests_against!(
+    v0_1_2,
+    "0.1.2",
     released_leader_replicates_its_log_and_snapshot_to_a_current_voter,
     current_leader_replicates_its_log_and_snapshot_to_a_released_voter,
     raft_files_of_the_release_keep_their_snapshot_log_and_voters,
+);
+
+since_0_1_3!(
+    released_leader_replicates_its_log_and_snapshot_to_a_current_voter,
+    current_leader_replicates_its_log_and_snapshot_to_a_released_voter,
+    raft_files_of_the_release_keep_their_snapshot_log_and_voters,
+    current_raft_files_keep_their_snapshot_log_and_voters_in_a_rollback,
 );
