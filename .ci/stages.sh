@@ -146,6 +146,8 @@ stage_fresh() {
 
 stage_nightly-lint() {
     step cargo clippy -p actix-memberlist --features tls --locked -- -D warnings
+    step cargo clippy -p actix-memberlist --features metrics --locked -- -D warnings
+    step cargo clippy -p actix-memberlist --features metrics-0_25 --locked -- -D warnings
     step cargo clippy -p actix-memberlist-services --features kubernetes --locked -- -D warnings
     step cargo clippy -p actix-memberlist-services --features actix-web --locked -- -D warnings
     step cargo clippy -p actix-memberlist-services --features session,tower-sessions-0_15 --locked -- -D warnings

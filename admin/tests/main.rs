@@ -14,6 +14,7 @@ mod message_types;
 mod rate_limits;
 mod readiness;
 mod real_time;
+mod recorders;
 
 /// The token of the routes in all tests.
 const TOKEN: &str = "0123456789abcdef0123";

@@ -1,87 +1,98 @@
-//! Exports metrics through the `metrics` facade, to any exporter that the application has installed.
+//! Writes metrics to the `metrics` facade, and thus to any exporter that the application has installed.
+//!
+//! Each version of the facade has its own recorder, which an exporter for another version never reads. The modules
+//! `v0_24` and `v0_25` therefore each implement [`Facade`] for one version.
 
-use metrics::{Label, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge};
+use std::borrow::Cow;
+use std::fmt::Debug;
 
-use super::{Described, Histogram, Kind, Metrics, TABLE, Value};
+use super::{Histogram, Kind, Metrics, TABLE, Value};
 
-/// Converts the application's labels to the facade's type.
-pub(super) fn to_labels(labels: &[(&str, &str)]) -> Vec<Label> {
-    labels.iter().map(|(key, value)| Label::new(key.to_string(), value.to_string())).collect()
+pub(super) type Text = Cow<'static, str>;
+
+/// The recorder of one version of the `metrics` crate.
+pub(super) trait Facade {
+    type Label: Clone + Debug + Ord;
+
+    fn label(key: Text, value: Text) -> Self::Label;
+    fn set_counter(name: Text, labels: Vec<Self::Label>, count: u64);
+    fn set_gauge(name: Text, labels: Vec<Self::Label>, value: f64);
+    /// Registers a histogram, and records each value as often as its count says.
+    fn add_to_histogram(name: Text, labels: Vec<Self::Label>, values: &[(f64, usize)]);
+    fn describe(name: Text, kind: Kind, unit: Option<&str>, help: &'static str);
 }
 
-impl Metrics {
-    /// Writes these values to the recorder of the `metrics` facade, adding `labels` to every metric.
-    ///
-    /// Call this before responding to a scrape, or every few seconds if the exporter pushes. There is no
-    /// overhead between calls.
-    ///
-    /// Nodes in the same process need distinct labels, or they overwrite each other's values. The keys in
-    /// `labels` must not clash with a metric's own label keys.
-    ///
-    /// A histogram is exported as `.._bucket` counters with the label `le`, a `.._count` counter and a
-    /// `.._sum` gauge. The sum is a gauge because the facade's counters are integers. This format needs no
-    /// exporter configuration, but the exporter does not know that these series form one histogram. An
-    /// exporter that renames counters, such as the Prometheus exporter with recommended naming, therefore
-    /// breaks the histogram. Use a [`Reporter`](super::Reporter) to record real histograms.
-    pub fn record(&self, labels: &[(&str, &str)]) {
-        self.record_with(&to_labels(labels), record_as_plain_series);
-    }
+/// Declares a type that implements [`Facade`] with the given version of the `metrics` crate.
+macro_rules! declare_facade {
+    ($name:ident, $metrics:ident) => {
+        #[derive(Debug)]
+        struct $name;
 
-    /// Writes all counters and gauges to the metrics recorder. Histograms are passed to `record_histogram` instead.
-    pub(super) fn record_with(
-        &self,
-        common_labels: &[Label],
-        mut record_histogram: impl FnMut(&'static str, Vec<Label>, &Histogram),
-    ) {
-        for sample in self.samples() {
-            let mut labels = common_labels.to_vec();
-            labels.extend(sample.labels.into_iter().map(|(key, value)| Label::new(key, value)));
+        impl $crate::metrics::facade::Facade for $name {
+            type Label = ::$metrics::Label;
 
-            match sample.value {
-                Value::Counter(count) => counter!(sample.name, labels).absolute(count),
-                Value::Gauge(value) => gauge!(sample.name, labels).set(value),
-                Value::Histogram(histogram) => record_histogram(sample.name, labels, &histogram),
+            fn label(key: Text, value: Text) -> Self::Label {
+                ::$metrics::Label::new(key, value)
             }
-        }
-    }
 
-    /// Registers the description and unit of each metric with the recorder of the `metrics` facade. Call this
-    /// once.
-    pub fn describe() {
-        for metric in TABLE {
-            let Described { name, help, .. } = *metric;
-            let unit = match metric.unit {
-                "seconds" => Unit::Seconds,
-                "bytes" => Unit::Bytes,
-                _ => Unit::Count,
-            };
+            fn set_counter(name: Text, labels: Vec<Self::Label>, count: u64) {
+                ::$metrics::counter!(name, labels).absolute(count);
+            }
 
-            match metric.kind {
-                Kind::Counter => describe_counter!(name, unit, help),
-                Kind::Gauge => describe_gauge!(name, unit, help),
-                Kind::Histogram => {
-                    describe_histogram!(name, unit, help);
-                    // `record` exports a histogram as these three series.
-                    describe_counter!(format!("{name}_bucket"), help);
-                    describe_counter!(format!("{name}_count"), help);
-                    describe_gauge!(format!("{name}_sum"), unit, help);
+            fn set_gauge(name: Text, labels: Vec<Self::Label>, value: f64) {
+                ::$metrics::gauge!(name, labels).set(value);
+            }
+
+            fn add_to_histogram(name: Text, labels: Vec<Self::Label>, values: &[(f64, usize)]) {
+                let histogram = ::$metrics::histogram!(name, labels);
+                for &(value, count) in values {
+                    histogram.record_many(value, count);
                 }
             }
+
+            fn describe(name: Text, kind: Kind, unit: Option<&str>, help: &'static str) {
+                let unit = unit.map(|unit| match unit {
+                    "seconds" => ::$metrics::Unit::Seconds,
+                    "bytes" => ::$metrics::Unit::Bytes,
+                    _ => ::$metrics::Unit::Count,
+                });
+                ::$metrics::with_recorder(|recorder| match kind {
+                    Kind::Counter => recorder.describe_counter(name.into(), unit, help.into()),
+                    Kind::Gauge => recorder.describe_gauge(name.into(), unit, help.into()),
+                    Kind::Histogram => recorder.describe_histogram(name.into(), unit, help.into()),
+                });
+            }
+        }
+    };
+}
+pub(super) use declare_facade;
+
+/// Converts the application's labels to the facade's type.
+pub(super) fn to_labels<F: Facade>(labels: &[(&str, &str)]) -> Vec<F::Label> {
+    labels.iter().map(|(key, value)| F::label(key.to_string().into(), value.to_string().into())).collect()
+}
+
+/// Writes all counters and gauges to the recorder. Histograms are passed to `record_histogram` instead.
+pub(super) fn record<F: Facade>(
+    metrics: &Metrics,
+    common_labels: &[F::Label],
+    mut record_histogram: impl FnMut(&'static str, Vec<F::Label>, &Histogram),
+) {
+    for sample in metrics.samples() {
+        let mut labels = common_labels.to_vec();
+        labels.extend(sample.labels.into_iter().map(|(key, value)| F::label(key.into(), value)));
+
+        match sample.value {
+            Value::Counter(count) => F::set_counter(sample.name.into(), labels, count),
+            Value::Gauge(value) => F::set_gauge(sample.name.into(), labels, value),
+            Value::Histogram(histogram) => record_histogram(sample.name, labels, &histogram),
         }
     }
 }
 
-/// Records a histogram as the counters and the gauge that [`Metrics::record`] describes.
-fn record_as_plain_series(name: &'static str, labels: Vec<Label>, histogram: &Histogram) {
-    let upper_bounds = histogram.bounds.iter().map(f64::to_string).chain(["+Inf".to_owned()]);
-    let mut cumulative_count = 0;
-    for (upper_bound, count) in upper_bounds.zip(&histogram.counts) {
-        cumulative_count += count;
-        let mut bucket_labels = labels.clone();
-        bucket_labels.push(Label::new("le", upper_bound));
-        counter!(format!("{name}_bucket"), bucket_labels).absolute(cumulative_count);
+/// Registers the description and the unit of each metric.
+pub(super) fn describe<F: Facade>() {
+    for metric in TABLE {
+        F::describe(metric.name.into(), metric.kind, Some(metric.unit), metric.help);
     }
-
-    counter!(format!("{name}_count"), labels.clone()).absolute(cumulative_count);
-    gauge!(format!("{name}_sum"), labels).set(histogram.sum);
 }

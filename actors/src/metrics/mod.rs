@@ -16,19 +16,23 @@ use crate::metrics::actor_names::{
 
 mod accusers;
 pub(crate) mod actor_names;
-#[cfg(feature = "metrics")]
+#[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
 mod facade;
 mod histogram;
 mod lanes;
 mod maps;
 mod reasons;
-#[cfg(feature = "metrics")]
+#[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
 mod reporter;
 mod samples;
 mod services;
 mod stalls;
 mod table;
 pub(crate) mod topics;
+#[cfg(feature = "metrics")]
+mod v0_24;
+#[cfg(feature = "metrics-0_25")]
+pub mod v0_25;
 
 pub use histogram::Histogram;
 use lanes::LaneCounters;
@@ -36,14 +40,14 @@ pub use lanes::LaneMetrics;
 pub use maps::MapMetrics;
 pub(crate) use reasons::DropReason;
 use reasons::Reason;
-#[cfg(feature = "metrics")]
-pub use reporter::Reporter;
 pub use samples::{Described, Kind, Sample, Value, histograms};
 pub(crate) use services::StateCounts;
 pub use services::{JobMetrics, KeyedMetrics, RateLimitMetrics, ScheduleMetrics};
 pub(crate) use table::Counters;
 pub use table::{Metrics, TABLE};
 pub use topics::{RegistryMetrics, TopicMetrics};
+#[cfg(feature = "metrics")]
+pub use v0_24::Reporter;
 
 /// The actors whose restarts are counted.
 const ACTORS: [&str; 9] = [STATE, QUEUE, DETECTOR, TRANSPORT, DELEGATES, REPLICATOR, LINK, NODE, BACKGROUND];

@@ -5,10 +5,10 @@ use std::sync::Mutex;
 
 use memberlist_protocol::internal::{SortedMap, lock};
 use memberlist_protocol::membership::Name;
-use metrics::{Label, gauge, histogram};
 
+use super::facade::{self, Facade};
 use super::samples::LabelValue;
-use super::{Histogram, Kind, Metrics, TABLE, facade};
+use super::{Histogram, Kind, Metrics, TABLE};
 
 /// Maximum number of values per histogram bucket that one call to `record` passes to the metrics recorder.
 /// Later calls pass the remaining values.
@@ -17,52 +17,36 @@ use super::{Histogram, Kind, Metrics, TABLE, facade};
 /// values can accumulate if `record` is not called for a week.
 const MAX_VALUES_PER_CALL: u64 = 100_000;
 
-/// Exports the metrics of one node to the `metrics` facade, with real histograms.
-///
-/// Use the same reporter for the node's whole lifetime, because each call records only the histogram values
-/// that are new since the previous call.
-///
-/// The count, sum and buckets of each exported histogram match the node's. The node does not store individual
-/// values, so the reporter records substitute values that fall into the same buckets. If an exporter needs
-/// bucket bounds, pass it the result of [`histograms`](super::histograms).
-/// [docs/metrics.md](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/metrics.md#prometheus)
-/// has an example for Prometheus.
+/// Identifies one series by the name of its metric and its labels.
+type Series<F> = (&'static str, Vec<<F as Facade>::Label>);
+
+/// The implementation of the public reporters, for any version of the facade.
 #[derive(Debug)]
-pub struct Reporter {
-    labels: Vec<Label>,
-    /// The part of each histogram that is already recorded, by metric name and labels.
-    reported: Mutex<SortedMap<(&'static str, Vec<Label>), Reported>>,
+pub(super) struct FacadeReporter<F: Facade> {
+    labels: Vec<F::Label>,
+    /// The part of each histogram that is already recorded.
+    reported: Mutex<SortedMap<Series<F>, Reported>>,
     /// The shared maps that were open at the previous call to `record`.
     open_maps: Mutex<Vec<Name>>,
     /// The scheduled jobs that had an upcoming run when `record` was last called.
     pending_jobs: Mutex<Vec<Name>>,
 }
 
-impl Reporter {
-    /// Creates a reporter that adds `labels` to every metric. Nodes in the same process need distinct labels.
-    pub fn new(labels: &[(&str, &str)]) -> Self {
+impl<F: Facade> FacadeReporter<F> {
+    pub(super) fn new(labels: &[(&str, &str)]) -> Self {
         Self {
-            labels: facade::to_labels(labels),
+            labels: facade::to_labels::<F>(labels),
             reported: Mutex::default(),
             open_maps: Mutex::default(),
             pending_jobs: Mutex::default(),
         }
     }
 
-    /// Writes `metrics` to the recorder, like [`Metrics::record`]. Call this before each scrape, or
-    /// periodically if the exporter pushes.
-    ///
-    /// The facade cannot remove a series, so the gauges of a closed shared map are set to NaN once. An
-    /// exporter with an idle timeout then drops the gauges. Likewise, the gauge for a scheduled job's next
-    /// run is set to NaN when the job has no further runs.
-    pub fn record(&self, metrics: &Metrics) {
+    pub(super) fn record(&self, metrics: &Metrics) {
         let mut reported = lock(&self.reported);
-        metrics.record_with(&self.labels, |name, labels, current| {
-            let exported = histogram!(name, labels.clone());
-            let progress = reported.entry((name, labels)).or_default();
-            for (value, count) in progress.take_new_values(current) {
-                exported.record_many(value, count);
-            }
+        facade::record::<F>(metrics, &self.labels, |name, labels, current| {
+            let progress = reported.entry((name, labels.clone())).or_default();
+            F::add_to_histogram(name.into(), labels, &progress.take_new_values(current));
         });
 
         self.clear_closed_maps(metrics);
@@ -100,11 +84,11 @@ impl Reporter {
 
     /// Sets the gauges of one map or job to NaN, in all metrics whose names begin with `prefix`.
     fn clear_gauges(&self, prefix: &str, name: &Name) {
-        let name_label = Label::new("name", name.text());
+        let name_label = F::label("name".into(), name.text());
         let labels = [self.labels.as_slice(), &[name_label]].concat();
         for metric in TABLE {
             if metric.kind == Kind::Gauge && metric.name.starts_with(prefix) {
-                gauge!(metric.name, labels.clone()).set(f64::NAN);
+                F::set_gauge(metric.name.into(), labels.clone(), f64::NAN);
             }
         }
     }
