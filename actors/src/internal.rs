@@ -401,3 +401,9 @@ pub fn with_journal_from(mut options: MapOptions, size: usize) -> MapOptions {
 pub fn with_memory_file(options: MapOptions, name: &'static str) -> MapOptions {
     options.with_memory_file(name)
 }
+
+/// Sets the number of bytes that each stream accepts before its peer reads.
+#[cfg(feature = "testing")]
+pub fn set_stream_window(network: &crate::network::memory::MemoryNetwork, bytes: usize) {
+    network.set_stream_window(bytes);
+}

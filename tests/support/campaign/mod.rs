@@ -9,6 +9,8 @@
 use rand::seq::IndexedRandom;
 use tokio::task::JoinHandle;
 
+mod buffers;
+mod contents;
 mod findings;
 mod report;
 mod runner;
@@ -16,6 +18,8 @@ mod script;
 mod story;
 mod variables;
 
+pub use buffers::{BufferSize, Connections};
+pub use contents::Part;
 pub use findings::{Findings, Totals};
 pub use runner::{Seeds, run_cluster_test, seeds};
 pub use script::Script;

@@ -4,15 +4,15 @@ use std::fmt::Debug;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use actix_memberlist::{AskError, NodeId, NotSent, Peer, PeerMessage, Remote, SendError, Sent};
+use actix_memberlist::{AskError, Cause, NodeId, NotSent, Peer, PeerMessage, Remote, SendError, Sent};
 use actix_memberlist_services::Service;
 use bytes::Bytes;
 use futures_util::FutureExt;
-use memberlist_tests::campaign::spawn;
+use memberlist_tests::campaign::{Part, spawn};
 
 use super::checks::Check;
 use super::ledger::{Outcome, SharedLedger};
-use super::messages::{number_of, numbered};
+use super::messages::numbered;
 
 /// A destination that reports delivery results.
 pub enum Target<M> {
@@ -57,7 +57,7 @@ impl Call {
             Target::Address(_, remote) => remote.send_wait(message).await,
         };
         match sent {
-            Err(error @ SendError::Full) => self.unexpected(&error),
+            Err(error @ SendError::Full) => self.unexpected(Check::Outcome, &error),
             sent => self.follow(sent),
         }
     }
@@ -118,10 +118,10 @@ impl Call {
     }
 
     pub fn answered(self, response: Result<Bytes, AskError>) {
-        let expected = (Some(self.number), self.ledger.borrow().entries[self.number].response_size);
-        match response.map(|bytes| (number_of(&bytes), bytes.len())) {
-            Ok(response) if response == expected => self.end(Outcome::Done),
-            Ok(response) => self.unexpected(&response),
+        let size = self.ledger.borrow().entries[self.number].response_size;
+        match response.map(|bytes| Part::Response.check(self.number, size, &bytes)) {
+            Ok(Ok(())) => self.end(Outcome::Done),
+            Ok(Err(difference)) => self.unexpected(Check::Contents, &difference),
             Err(error) => self.failed(error),
         }
     }
@@ -135,17 +135,20 @@ impl Call {
 
         match error {
             AskError::Send(Full | Gone | Leaving | Stopped) => self.end(Outcome::Rejected),
+            AskError::NotSent(NotSent::Never(Cause::Undecodable)) | AskError::Reply(_) => {
+                self.unexpected(Check::Contents, &error);
+            }
             AskError::NotSent(NotSent::Never(cause)) => self.end(Outcome::Never(cause)),
             AskError::NotSent(NotSent::Unknown(cause)) => self.end(Outcome::Unknown(cause)),
             AskError::Timeout | AskError::HandlerGone => self.end(Outcome::Unanswered),
-            error => self.unexpected(&error),
+            error => self.unexpected(Check::Outcome, &error),
         }
     }
 
-    fn unexpected(self, result: &dyn Debug) {
+    fn unexpected(self, check: Check, result: &dyn Debug) {
         let ledger = &mut *self.ledger.borrow_mut();
         ledger.ended(self.number, Outcome::Unanswered);
         let entry = &ledger.entries[self.number];
-        ledger.findings.fail(Check::Outcome, || format!("unexpected result {result:?}: {entry:?}"));
+        ledger.findings.fail(check, || format!("unexpected result {result:?}: {entry:?}"));
     }
 }

@@ -63,6 +63,7 @@ impl Campaign {
             used_paths: BTreeSet::new(),
         };
         narrate(|| format!("{:?}", campaign.plan));
+        campaign.plan.connections.set_window(&campaign.world);
 
         for index in 0..nodes {
             campaign.start_process(index).await;
@@ -97,7 +98,8 @@ impl Campaign {
 
     /// Starts or restarts a node, without joining the cluster.
     pub async fn start_process(&mut self, index: usize) {
-        let mut builder = self.world.builder(index).seed(self.rng.random());
+        let builder = self.world.builder(index).seed(self.rng.random());
+        let mut builder = self.plan.connections.set_key(builder);
         if self.plan.faults.contains(&Fault::Forget) {
             builder = builder.network(self.middlebox.in_front_of(self.world.network.clone()));
         }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::checks::Check;
 use super::faults::Fault;
-use super::messages::{Kind, number_of};
+use super::messages::{Kind, check_numbered, number_of};
 use super::plan::Route;
 
 /// The outcome reported to the sender of a message.
@@ -200,13 +200,14 @@ impl Ledger {
             self.empty.received += 1;
             return;
         }
-        let was_sent =
-            |number: &usize| self.entries.get(*number).is_some_and(|sent| sent.size == payload.len());
-        let Some(number) = number_of(payload).filter(was_sent) else {
-            return self.findings.fail(Check::Outcome, || format!("never sent: {delivery:?}"));
+        let Some(number) = number_of(payload).filter(|number| *number < self.entries.len()) else {
+            return self.findings.fail(Check::Contents, || format!("never sent: {delivery:?}"));
         };
 
         let entry = &mut self.entries[number];
+        if let Err(difference) = check_numbered(number, entry.size, payload) {
+            return self.findings.fail(Check::Contents, || format!("{difference}: {entry:?}"));
+        }
         if entry.delivery.is_some() {
             return self.findings.fail(Check::AtMostOnce, || format!("{delivery:?} repeats {entry:?}"));
         }

@@ -1,8 +1,9 @@
-//! The message types. Each payload and each response starts with the message's number in the ledger.
+//! The message types. Each payload starts with the message's number in the ledger, from which its other bytes follow.
 
 use actix::Message;
 use actix_memberlist::{Lane, PeerMessage};
 use bytes::Bytes;
+use memberlist_tests::campaign::Part;
 use serde::{Deserialize, Serialize};
 
 /// Maximum encoded size on the ordered lane: 64 KiB, and 1 KiB for the encoding. Larger messages use the bulk lane.
@@ -10,6 +11,8 @@ pub const MAX_ORDERED_BYTES: usize = 65 << 10;
 
 /// Maximum size of the unfinished messages of one type at an actor.
 pub const WINDOW_BYTES: usize = 4 << 20;
+
+const NUMBER_BYTES: usize = size_of::<usize>();
 
 /// The lanes of `Command<N>` and `Query<N>`.
 const LANES: [Lane; 5] = [Lane::Ordered, Lane::Ordered, Lane::Urgent, Lane::Bulk, Lane::Ordered];
@@ -80,9 +83,13 @@ impl<const N: usize> PeerMessage for Query<N> {
 
 /// Returns a payload of `size` bytes, which must be at least 8.
 pub fn numbered(number: usize, size: usize) -> Bytes {
-    let mut bytes = vec![0; size];
-    bytes[..size_of::<usize>()].copy_from_slice(&number.to_le_bytes());
-    bytes.into()
+    let contents = Part::Message.contents(number, size - NUMBER_BYTES);
+    [&number.to_le_bytes()[..], &contents].concat().into()
+}
+
+/// Compares a payload with the result of [`numbered`], except for the number itself.
+pub fn check_numbered(number: usize, size: usize, payload: &[u8]) -> Result<(), String> {
+    Part::Message.check(number, size - NUMBER_BYTES, &payload[NUMBER_BYTES..])
 }
 
 pub fn number_of(payload: &[u8]) -> Option<usize> {

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use actix_memberlist::Config;
-use memberlist_tests::campaign::{Rng, pick};
+use memberlist_tests::campaign::{BufferSize, Connections, Rng, pick};
 use memberlist_tests::{ms, secs};
 use rand::RngExt;
 use rand::seq::SliceRandom;
@@ -56,17 +56,20 @@ pub enum Size {
     AroundOrderedLimit,
     Large,
     AroundWindow,
+    Buffer(BufferSize),
 }
 
 impl Size {
     pub fn draw(self, rng: &mut Rng) -> usize {
-        rng.random_range(match self {
-            Self::Small => 8..200,
-            Self::Medium => 200..60_000,
+        let range = match self {
+            Self::Small => 8..300,
+            Self::Medium => 300..60_000,
             Self::AroundOrderedLimit => MAX_ORDERED_BYTES - 10..MAX_ORDERED_BYTES + 3,
             Self::Large => 70_000..300_000,
             Self::AroundWindow => WINDOW_BYTES - 200_000..WINDOW_BYTES + 800_000,
-        })
+            Self::Buffer(size) => return size.draw_bytes(rng),
+        };
+        rng.random_range(range)
     }
 }
 
@@ -75,6 +78,7 @@ impl Size {
 pub struct Plan {
     pub nodes: usize,
     pub faults: Vec<Fault>,
+    pub connections: Connections,
     /// The time that a worker usually takes for one message.
     pub work_time: Duration,
     link_window: Duration,
@@ -98,6 +102,8 @@ pub struct Load {
     pub interval: Duration,
     pub kinds: Vec<Kind>,
     pub sizes: Vec<Size>,
+    /// Whether all responses have one of the `sizes`. Otherwise, half of them are short.
+    pub has_sized_responses: bool,
     /// Whether the tasks use `send_wait` and `ask_wait`.
     pub waits: bool,
     pub timeout: Duration,
@@ -117,6 +123,7 @@ impl Load {
             interval: Duration::ZERO,
             kinds: vec![kind],
             sizes: vec![Size::Small],
+            has_sized_responses: false,
             waits: false,
             timeout: secs(20),
             seed: 0,
@@ -143,6 +150,7 @@ impl Plan {
         Self {
             nodes: pick(rng, &[2, 2, 3, 3, 4, 5]),
             faults,
+            connections: Connections::draw(rng),
             work_time: ms(pick(rng, &[0, 0, 2, 20, 200])),
             link_window: secs(pick(rng, &[5, 12, 30])),
             queue_depth: pick(rng, &[8, 200, 4096]),
@@ -228,10 +236,24 @@ impl Plan {
             interval,
             kinds,
             sizes,
+            has_sized_responses: false,
             waits,
             timeout,
             seed: rng.random(),
         }
+    }
+}
+
+/// Draws simultaneous messages of similar size, which meet the thresholds of a link's buffers.
+pub fn draw_burst(rng: &mut Rng, from: usize, to: usize) -> Load {
+    let size = BufferSize::draw(rng);
+    let kind = pick(rng, &[Kind::Command(0), Kind::Query(0), Kind::Query(0), Kind::Query(2), Kind::Untyped]);
+    Load {
+        count: size.draw_count(rng),
+        sizes: vec![Size::Buffer(size)],
+        has_sized_responses: true,
+        seed: rng.random(),
+        ..Load::single(from, to, Route::Peer, kind)
     }
 }
 

@@ -208,7 +208,8 @@ impl Sender {
 
     fn begin(&mut self, kind: Kind, to: Option<&NodeId>) -> Call {
         let size = self.draw_size();
-        let response_size = if kind.is_request() && self.rng.random() { self.draw_size() } else { 8 };
+        let has_sized_response = kind.is_request() && (self.load.has_sized_responses || self.rng.random());
+        let response_size = if has_sized_response { self.draw_size() } else { 8 };
 
         let mut ledger = self.process.ledger.borrow_mut();
         let called = ledger.now();

@@ -7,7 +7,7 @@ use memberlist_tests::{ms, secs};
 use rand::{RngExt, SeedableRng};
 
 use super::faults::Fault;
-use super::plan::{Load, Plan};
+use super::plan::{Load, Plan, draw_burst};
 use super::recovery::RECONNECT_TIMEOUT;
 
 /// The (actor, message) pairs at which panics are injected.
@@ -93,6 +93,14 @@ pub fn draw(seed: u64) -> Script<Plan, Step> {
         } else {
             let (from, to) = plan.draw_pair(&mut rng);
             steps.push(Step::Start(plan.draw_load(&mut rng, from, to)));
+        }
+
+        // Two bursts on one link also put acknowledgements and other frames between the payloads.
+        if rng.random_ratio(1, 6) {
+            let (from, to) = plan.draw_pair(&mut rng);
+            for _ in 0..rng.random_range(1..=2) {
+                steps.push(Step::Start(draw_burst(&mut rng, from, to)));
+            }
         }
 
         let max_delay = pick(&mut rng, &[10, 100, 3000, 3000]);

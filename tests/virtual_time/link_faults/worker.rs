@@ -7,10 +7,11 @@ use std::time::Duration;
 use actix::{Actor, ActorContext, AsyncContext, Context, Handler, Message, Response, WrapFuture};
 use actix_memberlist::UserBytes;
 use bytes::Bytes;
+use memberlist_tests::campaign::Part;
 use tokio::time::sleep;
 
 use super::ledger::{Delivery, SharedLedger};
-use super::messages::{Command, Query, number_of, numbered};
+use super::messages::{Command, Query, number_of};
 
 pub struct Worker {
     pub process: usize,
@@ -63,7 +64,7 @@ impl<const N: usize> Handler<Query<N>> for Worker {
     fn handle(&mut self, query: Query<N>, ctx: &mut Context<Self>) -> Self::Result {
         let response = number_of(&query.0).and_then(|number| {
             let size = self.ledger.borrow().entries.get(number)?.response_size;
-            Some(numbered(number, size))
+            Some(Part::Response.contents(number, size))
         });
         self.work(&query.0, response.unwrap_or_default(), ctx)
     }

@@ -12,10 +12,13 @@ use super::plan::{AtStop, Event, LOAD_TIMEOUTS, Load, Plan, Route, Step};
 
 #[derive(Debug)]
 pub enum Check {
+    /// Each message and each response arrives with exactly the bytes that were sent.
+    Contents,
     /// A request that succeeds locally with time to spare also succeeds remotely.
     RequestSucceeds,
     /// A sender that waits for capacity loses nothing.
     BackfillSucceeds,
+    /// Each upload and its response arrive, with exactly the bytes that were sent.
     UploadSucceeds,
     /// After a stall or an overload, failures end at most one timeout later than they do locally.
     Recovery,
@@ -38,6 +41,9 @@ const LOSS_IN_SHUTDOWN: &str = "loss in a shutdown";
 /// Lower bounds for the speed of the in-memory network.
 const ROUND_TRIP: Duration = ms(20);
 const BYTES_PER_SECOND: f64 = 8e6;
+
+/// The additional round trip with which an encrypted connection opens.
+const KEY_EXCHANGE: Duration = ms(4);
 
 /// The receiver's deadline is earlier by this fraction of the timeout, because its clock may be slower.
 const CLOCK_DRIFT_DIVISOR: u32 = 1000;
@@ -66,9 +72,23 @@ impl Comparison<'_> {
             }
         }
         self.check_order(findings);
+        self.check_contents(findings);
 
         if let Some(failure) = self.remote.uploads.iter().find(|result| result.is_err()) {
             findings.fail(Check::UploadSucceeds, || format!("{failure:?}"));
+        }
+    }
+
+    fn check_contents(&self, findings: &mut Findings) {
+        let Record { calls, work, undecodable, .. } = self.remote;
+        if let Some(difference) = work.corruptions.first() {
+            findings.fail(Check::Contents, || difference.clone());
+        }
+        if let Some(call) = calls.iter().find(|call| matches!(call.result, Err(AskError::Reply(_)))) {
+            findings.fail(Check::Contents, || format!("{call:?}"));
+        }
+        if *undecodable > 0 {
+            findings.fail(Check::Contents, || format!("{undecodable} messages could not be decoded"));
         }
     }
 
@@ -188,8 +208,9 @@ impl Comparison<'_> {
             // Concurrency: only the requests that need not wait are certain to have enough time.
             WINDOW
         } else {
-            // Transfer.
-            let spare_time = ROUND_TRIP + timeout / CLOCK_DRIFT_DIVISOR;
+            // Transfer. The handler never makes up for the time that the first request has needed to open its link.
+            let key_exchange = if self.plan.connections.has_key { KEY_EXCHANGE } else { Duration::ZERO };
+            let spare_time = ROUND_TRIP + key_exchange + timeout / CLOCK_DRIFT_DIVISOR;
             answered(self.local, if is_keyed { spare_time + KEYED_MARGIN } else { spare_time })
         };
         let remote = answered(self.remote, Duration::ZERO);

@@ -8,7 +8,7 @@ use actix::dev::{MessageResponse, OneshotSender};
 use actix::prelude::*;
 use actix_memberlist::{PeerMessage, channel, concurrent_handler_fn, handler_fn};
 use bytes::Bytes;
-use memberlist_tests::campaign::spawn;
+use memberlist_tests::campaign::{Part, spawn};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -25,6 +25,12 @@ const HEADER_BYTES: usize = 32;
 pub struct Job {
     pub number: usize,
     pub payload: Bytes,
+}
+
+impl Job {
+    pub fn new(number: usize, size: usize) -> Self {
+        Self { number, payload: Part::Message.contents(number, size) }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,11 +79,14 @@ impl HandlerKind {
 #[derive(Clone, Default)]
 pub struct Work {
     pub service_time: Duration,
-    pub response: Bytes,
+    pub request_size: usize,
+    pub response_size: usize,
     pub stalled_until: Option<Instant>,
     pub started: Vec<usize>,
     pub finished: BTreeSet<usize>,
     pub max_running: usize,
+    /// The differences between the jobs that were sent and those that have arrived.
+    pub corruptions: Vec<String>,
 }
 
 #[derive(Clone)]
@@ -117,6 +126,9 @@ impl Worker {
 
     fn begin(&self, job: &Job) -> impl Future<Output = Bytes> + Send + use<> {
         let mut work = self.work();
+        if let Err(difference) = Part::Message.check(job.number, work.request_size, &job.payload) {
+            work.corruptions.push(difference);
+        }
         work.started.push(job.number);
         work.max_running = work.max_running.max(work.started.len() - work.finished.len());
 
@@ -139,7 +151,7 @@ impl Worker {
     fn finish(&self, number: usize) -> Bytes {
         let mut work = self.work();
         work.finished.insert(number);
-        work.response.clone()
+        Part::Response.contents(number, work.response_size)
     }
 }
 

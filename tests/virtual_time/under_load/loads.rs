@@ -3,11 +3,9 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use actix_memberlist::{AskError, LeaveReport, Peer};
-use bytes::Bytes;
+use actix_memberlist::{AskError, LeaveReport};
 use futures_util::future::join_all;
-use futures_util::stream;
-use memberlist_tests::campaign::{narrate, spawn};
+use memberlist_tests::campaign::{Part, narrate, spawn};
 use memberlist_tests::{ms, secs};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::Level;
@@ -15,6 +13,7 @@ use tracing::Level;
 use super::handlers::{Job, Work, Worker};
 use super::plan::{LOAD_TIMEOUTS, Load, Plan, Step};
 use super::site::{Site, Target};
+use super::uploads::upload;
 
 /// The number of timeouts for which an open loop continues at a rate that lets the handler recover.
 const RECOVERY_TIMEOUTS: u32 = 4;
@@ -39,16 +38,25 @@ pub struct Record {
     pub warnings: Vec<String>,
     /// The number of accepted messages that the nodes have counted as lost with their handler.
     pub handler_gone: u64,
+    /// The number of messages that the nodes could not decode.
+    pub undecodable: u64,
 }
 
 pub async fn perform(site: &mut Site, step: &Step) -> Record {
     narrate(|| format!("{step:?}"));
     let targets: Vec<_> = site.targets().await.into_iter().map(Rc::new).collect();
-    let response = vec![0; step.response_size].into();
-    *site.worker.work() = Work { service_time: step.service_time, response, ..Work::default() };
+    let Step { service_time, request_size, response_size, .. } = *step;
+    *site.worker.work() = Work { service_time, request_size, response_size, ..Work::default() };
 
     let uploader = (!site.world.nodes.is_empty()).then(|| site.world.peer(1, 0));
-    let uploads = join_all(uploader.iter().cycle().take(step.uploads).map(upload));
+    let uploads = join_all(
+        uploader
+            .iter()
+            .cycle()
+            .take(step.uploads)
+            .enumerate()
+            .map(|(number, peer)| upload(peer, number, step)),
+    );
     let calls = call(site.plan, *step, &targets);
     let event = async {
         sleep(step.event_at).await;
@@ -64,8 +72,10 @@ pub async fn perform(site: &mut Site, step: &Step) -> Record {
     }
     let warnings = site.log.lines().into_iter().filter(|line| line.level <= Level::WARN);
     let warnings = warnings.map(|line| line.text).collect();
-    let handler_gone = site.world.nodes.iter().map(|node| node.metrics().dropped["handler_gone"]).sum();
-    Record { calls, work, uploads, leave, event_duration, warnings, handler_gone }
+    let dropped = |reason| site.world.nodes.iter().map(|node| node.metrics().dropped[reason]).sum();
+    let handler_gone = dropped("handler_gone");
+    let undecodable = dropped("undecodable");
+    Record { calls, work, uploads, leave, event_duration, warnings, handler_gone, undecodable }
 }
 
 async fn call(plan: Plan, step: Step, targets: &[Rc<Target>]) -> Vec<Call> {
@@ -90,14 +100,13 @@ fn open_loop(plan: Plan, step: &Step, percent: u32) -> Vec<Duration> {
 
 async fn ask_at(times: Vec<Duration>, step: Step, targets: &[Rc<Target>]) -> Vec<Call> {
     let start = Instant::now();
-    let payload = Bytes::from(vec![0; step.request_size]);
     let mut tasks = Vec::new();
     for (number, at) in times.into_iter().enumerate() {
         if start.elapsed() < at {
             sleep_until(start + at).await;
         }
         let target = targets[number % targets.len()].clone();
-        let job = Job { number, payload: payload.clone() };
+        let job = Job::new(number, step.request_size);
         tasks.push(spawn(async move {
             let result = ask(&target, job, &step).await;
             Call { at, latency: start.elapsed() - at, result }
@@ -116,17 +125,16 @@ async fn ask(target: &Target, job: Job, step: &Step) -> Result<(), AskError> {
         let _ = timeout(ms(10), target.ask(job, step.timeout)).await;
         return Err(AskError::Timeout);
     }
+    let number = job.number;
     let response = target.ask(job, step.timeout).await?;
-    assert_eq!(response.len(), step.response_size);
-    Ok(())
+    Part::Response.check(number, step.response_size, &response).map_err(AskError::Reply)
 }
 
 async fn backfill(count: usize, step: &Step, targets: &[Rc<Target>]) -> Vec<Call> {
-    let payload = Bytes::from(vec![0; step.request_size]);
     let senders = targets.iter().enumerate().map(async |(sender, target)| {
         let mut queued = Vec::new();
         for number in (sender..count).step_by(targets.len()) {
-            queued.push(target.send_wait(Job { number, payload: payload.clone() }).await);
+            queued.push(target.send_wait(Job::new(number, step.request_size)).await);
         }
         queued.into_iter()
     });
@@ -142,13 +150,6 @@ async fn backfill(count: usize, step: &Step, targets: &[Rc<Target>]) -> Vec<Call
         calls.push(Call { at: Duration::ZERO, latency: Duration::ZERO, result });
     }
     calls
-}
-
-async fn upload(peer: &Peer) -> Result<(), AskError> {
-    let body = [Bytes::from(vec![0; 200_000]), Bytes::from("end")];
-    let last_chunk =
-        peer.upload(&Job { number: 0, payload: Bytes::new() }, stream::iter(body.map(Ok))).await?;
-    if last_chunk == "end" { Ok(()) } else { Err(AskError::Body("truncated".into())) }
 }
 
 async fn wait_until_idle(worker: &Worker) {

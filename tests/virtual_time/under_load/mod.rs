@@ -7,8 +7,8 @@
 //!
 //! These are the differences in "How a remote actor differs" in `docs/messages.md`, under the same names.
 //!
-//! - **Transfer:** a call needs time for its bytes, and for the large messages ahead of it. Its deadline is about
-//!   0.1 % earlier.
+//! - **Transfer:** a call needs time for its bytes, for the large messages ahead of it, and to open its link. Its
+//!   deadline is about 0.1 % earlier.
 //! - **Concurrency:** a handler gets 64 messages or 4 MiB at a time.
 //! - **Full queues:** a call that does not wait fails if its queue is full.
 //! - **Overload:** while requests expire, a request that has waited for half of its time is dropped.
@@ -25,6 +25,7 @@ mod handlers;
 mod loads;
 mod plan;
 mod site;
+mod uploads;
 
 use plan::{Plan, Step};
 use site::{Placement, Site};

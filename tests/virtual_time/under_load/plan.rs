@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use memberlist_tests::campaign::{Rng, Script, pick};
+use memberlist_tests::campaign::{BufferSize, Connections, Rng, Script, pick};
 use memberlist_tests::{ms, secs};
 use rand::{RngExt, SeedableRng};
 
@@ -28,6 +28,8 @@ pub struct Plan {
     pub handler: HandlerKind,
     pub route: Route,
     pub senders: usize,
+    pub connections: Connections,
+    pub has_compression: bool,
 }
 
 /// One load. The next step begins when the handler is idle again.
@@ -83,12 +85,15 @@ pub fn draw(seed: u64) -> Script<Plan, Step> {
     let handler = pick(&mut rng, &HandlerKind::ALL);
     let routes = [Route::Keyed, Route::Served, Route::Address, Route::Named, Route::Loopback];
     let route = pick(&mut rng, if handler.is_actor() { &routes } else { &routes[1..] });
-    let plan = Plan { handler, route, senders: pick(&mut rng, &[1, 1, 1, 1, 2, 2, 3, 10]) };
+    let senders = pick(&mut rng, &[1, 1, 1, 1, 2, 2, 3, 10]);
+    let connections = Connections::draw(&mut rng);
+    let plan = Plan { handler, route, senders, connections, has_compression: rng.random() };
 
     // Keyed actors have neither one-way messages nor guards.
     let loads = [draw_backfill, draw_open_loop, draw_burst];
     let loads = if route == Route::Keyed { &loads[1..] } else { &loads };
     let mut steps: Vec<_> = (0..2).map(|_| pick(&mut rng, loads)(&mut rng, plan)).collect();
+    steps.extend((0..2).map(|_| draw_buffer_burst(&mut rng, plan)));
     if route != Route::Keyed && rng.random() {
         steps.push(draw_shutdown(&mut rng, plan));
     }
@@ -142,6 +147,18 @@ fn draw_burst(rng: &mut Rng, plan: Plan) -> Step {
         uploads: pick(rng, &[0, 0, 0, 2, 40]),
         event: if plan.route == Route::Keyed { Event::None } else { draw_event(rng) },
         ..basic_step(load, service_time)
+    }
+}
+
+/// Draws a burst that meets the thresholds of the buffers on each sender's link.
+fn draw_buffer_burst(rng: &mut Rng, plan: Plan) -> Step {
+    let size = BufferSize::draw(rng);
+    let load = Load::Burst { count: size.draw_count(rng) * plan.senders, some_give_up: false };
+    Step {
+        request_size: if rng.random() { size.draw_bytes(rng) } else { 0 },
+        response_size: size.draw_bytes(rng),
+        uploads: pick(rng, &[0, 0, 2]),
+        ..basic_step(load, ms(pick(rng, &[0, 0, 5])))
     }
 }
 

@@ -4,12 +4,10 @@ use std::time::Duration;
 
 use actix::Recipient;
 use actix_memberlist::{
-    Address, AskError, Cluster, Config, GracefulShutdown, LeaveReport, Peer, Remote, SendError, Sent, Upload,
-    handler_fn,
+    Address, AskError, Config, GracefulShutdown, LeaveReport, Peer, Remote, SendError, Sent,
 };
 use actix_memberlist_services::{Keyed, KeyedError, Service, Services};
 use bytes::Bytes;
-use futures_util::StreamExt;
 use memberlist_tests::log::Log;
 use memberlist_tests::{World, secs};
 use tokio::task::JoinHandle;
@@ -17,6 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::handlers::{Job, Worker};
 use super::plan::{AtStop, Event, Plan, Route};
+use super::uploads::serve_uploads;
 
 const NAME: &str = "worker";
 
@@ -78,10 +77,15 @@ pub struct Site {
 
 impl Site {
     pub async fn start(seed: u64, plan: Plan, placement: Placement, log: Log) -> Self {
-        // Compression would reduce the payloads to nothing.
-        let mut world = World::new(seed, Config { compress_streams: false, ..Config::lan() }).unrecorded();
+        let config = Config { compress_streams: plan.has_compression, ..Config::lan() };
+        let mut world = World::new(seed, config).unrecorded();
         if placement == Placement::Remote {
-            world.start(if plan.route == Route::Loopback { 2 } else { 1 + plan.senders }).await;
+            plan.connections.set_window(&world);
+            let senders = if plan.route == Route::Loopback { 1 } else { plan.senders };
+            for index in 0..=senders {
+                let builder = plan.connections.set_key(world.builder(index));
+                world.nodes.push(builder.start().await.expect("the node should start"));
+            }
             world.meet().await;
             serve_uploads(&world.nodes[0]);
         }
@@ -179,13 +183,4 @@ impl Site {
         };
         Some(shutdown.run(application).await.expect("the shutdown should succeed"))
     }
-}
-
-/// Serves one upload at a time, so that the last of 40 uploads waits for over a minute.
-fn serve_uploads(node: &Cluster) {
-    let last_chunk = handler_fn(async |upload: Upload<Job>| {
-        sleep(secs(2)).await;
-        upload.body.fold(Bytes::new(), async |_, chunk| chunk.unwrap_or_default()).await
-    });
-    node.serve_upload(last_chunk).expect("the node should be running").detach();
 }

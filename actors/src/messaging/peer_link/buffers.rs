@@ -364,46 +364,110 @@ impl ReadBuffer {
 
 #[cfg(test)]
 mod tests {
+    use rand::rngs::Xoshiro256PlusPlus;
+    use rand::seq::IndexedRandom;
+    use rand::{RngExt, SeedableRng};
+
     use super::*;
 
-    /// Empties the buffer into a connection that accepts at most `max_write` bytes at a time.
-    fn drain(mut buffer: WriteBuffer, max_write: usize) -> Vec<u8> {
-        let mut output = Vec::new();
-        while !buffer.is_empty() {
-            let mut slices = [IoSlice::new(&[]); MAX_WRITE_SLICES];
-            let count = buffer.gather_slices(&mut slices);
+    /// A write buffer, the bytes of the frames that it has received, and the bytes that have left it.
+    #[derive(Default)]
+    struct Model {
+        buffer: WriteBuffer,
+        expected: Vec<u8>,
+        output: Vec<u8>,
+    }
 
-            let start = output.len();
-            for slice in &slices[..count] {
-                output.extend_from_slice(slice);
-            }
-            let written = max_write.min(output.len() - start);
-            output.truncate(start + written);
-            buffer.advance(written);
+    impl Model {
+        fn push(&mut self, header: &[u8], payload: &[u8]) {
+            self.expected.extend_from_slice(header);
+            self.expected.extend_from_slice(payload);
+            self.buffer.push(&payload.to_vec().into(), |out| out.extend_from_slice(header));
         }
-        output
+
+        fn push_without_payload(&mut self, frame: &[u8]) {
+            self.expected.extend_from_slice(frame);
+            self.buffer.frames().extend_from_slice(frame);
+        }
+
+        /// Writes once to a connection that accepts at most `max_len` bytes.
+        fn write(&mut self, max_len: usize) {
+            let mut slices = [IoSlice::new(&[]); MAX_WRITE_SLICES];
+            let count = self.buffer.gather_slices(&mut slices);
+
+            let mut written = 0;
+            for slice in &slices[..count] {
+                let len = slice.len().min(max_len - written);
+                self.output.extend_from_slice(&slice[..len]);
+                written += len;
+            }
+            assert_eq!(written == 0, self.buffer.is_empty(), "a write should make progress");
+            self.buffer.advance(written);
+        }
+
+        /// Empties the buffer, and returns whether all frames have left it whole and in order.
+        fn drain(mut self, max_len: usize) -> bool {
+            while !self.buffer.is_empty() {
+                self.write(max_len);
+            }
+            assert!(!self.buffer.is_full(), "an empty buffer should accept frames");
+            self.output == self.expected
+        }
     }
 
     #[test]
     fn write_buffer_keeps_the_order_when_its_payloads_exceed_the_slices_of_one_write() {
         for payloads in [1, 31, 32, 33, 70] {
-            for max_write in [usize::MAX, 100_000] {
-                let mut buffer = WriteBuffer::default();
-                let mut expected = Vec::new();
+            for max_len in [usize::MAX, 100_000] {
+                let mut model = Model::default();
                 for number in 0..payloads {
-                    let payload = vec![number; MAX_COPIED_PAYLOAD + 1];
-                    expected.extend_from_slice(b"header");
-                    expected.extend_from_slice(&payload);
-                    buffer.push(&payload.into(), |out| out.extend_from_slice(b"header"));
+                    model.push(b"header", &[number; MAX_COPIED_PAYLOAD + 1]);
                 }
-                buffer.frames().extend_from_slice(b"ack");
-                expected.extend_from_slice(b"ack");
-
-                assert!(
-                    drain(buffer, max_write) == expected,
-                    "{payloads} payloads, writes of {max_write} bytes"
-                );
+                model.push_without_payload(b"ack");
+                assert!(model.drain(max_len), "{payloads} payloads, writes of {max_len} bytes");
             }
+        }
+    }
+
+    #[test]
+    fn write_buffer_emits_any_frames_whole_and_in_order_under_any_partial_writes() {
+        let payload_sizes = [
+            0..=0,
+            1..=300,
+            MAX_COPIED_PAYLOAD - 1..=MAX_COPIED_PAYLOAD + 2,
+            MAX_COPIED_PAYLOAD + 1..=3 * MAX_COPIED_PAYLOAD,
+        ];
+        let write_limits = [1, 20, MAX_COPIED_PAYLOAD, WRITE_BATCH_SIZE, 10 * WRITE_BATCH_SIZE];
+        let mut pool = vec![0; 100 * MAX_COPIED_PAYLOAD];
+        Xoshiro256PlusPlus::seed_from_u64(0).fill(&mut pool[..]);
+        let draw_bytes =
+            |rng: &mut Xoshiro256PlusPlus, len| &pool[rng.random_range(0..pool.len() - len)..][..len];
+
+        for seed in 0..500 {
+            // Each seed uses only some of the sizes, so that long runs of large payloads occur.
+            let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+            let sizes = &payload_sizes[rng.random_range(0..payload_sizes.len())..];
+            let frames_per_write = *[1, 4, MAX_WRITE_SLICES as u32].choose(&mut rng).unwrap();
+
+            let mut model = Model::default();
+            for _ in 0..rng.random_range(1..3 * MAX_WRITE_SLICES) {
+                let header_len = rng.random_range(0..=MAX_HEADER_LEN);
+                let header = draw_bytes(&mut rng, header_len);
+                if rng.random_ratio(1, 8) {
+                    model.push_without_payload(header);
+                } else {
+                    let range = sizes.choose(&mut rng).unwrap().clone();
+                    let payload_len = rng.random_range(range);
+                    model.push(header, draw_bytes(&mut rng, payload_len));
+                }
+
+                if rng.random_ratio(1, frames_per_write) {
+                    let limit = *write_limits.choose(&mut rng).unwrap();
+                    model.write(rng.random_range(1..=limit));
+                }
+            }
+            let max_len = rng.random_range(MAX_COPIED_PAYLOAD..2 * WRITE_BATCH_SIZE);
+            assert!(model.drain(max_len), "seed {seed}");
         }
     }
 }

@@ -455,6 +455,10 @@ impl MemoryNetwork {
         self.with_state(|state| state.delivers_in_hash_order = is_enabled);
     }
 
+    pub(crate) fn set_stream_window(&self, bytes: usize) {
+        self.with_state(|state| state.window = bytes);
+    }
+
     /// Runs `action` on the network's state while holding the lock. After releasing the lock, wakes tasks and
     /// completes dials. Both of these may call back into the network, so they must not run under the lock.
     fn with_state<R>(&self, action: impl FnOnce(&mut MemoryState) -> R) -> R {

@@ -25,7 +25,7 @@ use memberlist_protocol::internal::{SortedMap, SortedSet};
 use tokio::time::Instant;
 
 use super::middleboxes::Middleboxes;
-use super::stream::{Dial, DialReply, FIRST_EPHEMERAL_PORT, SocketId, StreamState};
+use super::stream::{DEFAULT_WINDOW, Dial, DialReply, FIRST_EPHEMERAL_PORT, SocketId, StreamState};
 use super::tap::Tap;
 use super::{Stats, Work};
 use crate::network::link::{Arrivals, Link, LinkHistory, SendOutcome};
@@ -68,6 +68,9 @@ pub(super) struct MemoryState {
     pub(super) links_by_source: SortedMap<SocketAddr, Link>,
     pub(super) links_by_destination: SortedMap<SocketAddr, Link>,
     pub(super) default_link: Link,
+
+    /// Maximum number of written but unread bytes per stream direction.
+    pub(super) window: usize,
 
     // The other faults.
     /// The routes that a test has cut (true) or healed (false). An entry overrides the route's `Link::cut` setting.
@@ -188,7 +191,12 @@ struct Scheduled {
 // Links and the schedule.
 impl MemoryState {
     pub(super) fn new(seed: u64) -> Self {
-        Self { random: SeededRng::new(seed), next_ephemeral_port: FIRST_EPHEMERAL_PORT, ..Self::default() }
+        Self {
+            random: SeededRng::new(seed),
+            window: DEFAULT_WINDOW,
+            next_ephemeral_port: FIRST_EPHEMERAL_PORT,
+            ..Self::default()
+        }
     }
 
     /// Returns the most specific link conditions that are set for a route.

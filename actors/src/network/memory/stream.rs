@@ -39,8 +39,8 @@ use super::segments::Flow;
 use super::state::{Delivery, MemoryState, Route};
 use super::{Firewall, MemoryNetwork, Sidecar};
 
-/// Maximum number of written but unread bytes per stream direction.
-const WINDOW: usize = 64 << 10;
+/// The default for [`MemoryState::window`].
+pub(super) const DEFAULT_WINDOW: usize = 64 << 10;
 
 /// Maximum number of streams waiting to be accepted at one endpoint. Matches the backlog of `SystemNetwork`.
 const BACKLOG: usize = 4096;
@@ -86,9 +86,10 @@ impl AsyncWrite for MemoryStream {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        let window = self.network.with_state(|state| state.window);
         let mut chunk = Vec::new();
         for buf in bufs {
-            let len = buf.len().min(WINDOW - chunk.len());
+            let len = buf.len().min(window - chunk.len());
             chunk.extend_from_slice(&buf[..len]);
         }
         self.poll_write(cx, &chunk)
@@ -485,7 +486,7 @@ impl MemoryState {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         };
         let (socket, peer) = stream.socket_and_peer(id.side);
-        let len = buf.len().min(WINDOW - peer.unread_len);
+        let len = buf.len().min(self.window.saturating_sub(peer.unread_len));
 
         // A paused host sees no errors until it resumes. Otherwise, a closed socket fails even if its window is full.
         let is_window_full = len == 0 && !buf.is_empty();

@@ -19,6 +19,13 @@ pub fn check(ledger: &Ledger, findings: &mut Findings) {
         }
     }
 
+    // A `Recipient` does not report that its message could not be decoded.
+    for process in 0..ledger.processes.len() {
+        if ledger.dropped(process, "undecodable") > 0 {
+            findings.fail(Check::Contents, || format!("process {process} could not decode a message"));
+        }
+    }
+
     let empty = &ledger.empty;
     if empty.received > empty.sent || (empty.received < empty.acknowledged && ledger.stopped.is_empty()) {
         findings.fail(Check::Outcome, || format!("{empty:?}"));

@@ -13,6 +13,8 @@ mod timing;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Check {
     AtMostOnce,
+    /// Each message and each response arrives with exactly the bytes that were sent.
+    Contents,
     /// The result of each call agrees with what the actor has handled.
     Outcome,
     OrderWithinType,
