@@ -86,10 +86,10 @@ fn raft_files_of_each_release_restore_the_snapshot_and_the_log() {
         let written = write().await;
         let layout = Layout::of(&written);
         let current = Directory::new();
-        current.write(FILE, lz4_flex::compress_prepend_size(&written));
+        current.write(FILE, lz4_flex::block::compress_prepend_size(&written));
 
         for files in Files::of_all(&current, &[FILE]) {
-            let file = lz4_flex::decompress_size_prepended(&files.bytes(FILE)).unwrap();
+            let file = lz4_flex::block::decompress_size_prepended(&files.bytes(FILE)).unwrap();
             let released = Layout::of(&file);
             assert_eq!(layout.redb_version, released.redb_version);
             assert_eq!(layout.tables, released.tables);
