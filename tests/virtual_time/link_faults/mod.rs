@@ -15,7 +15,7 @@
 //! - A `Recipient` reports no delivery result.
 //! - A request that is in transit when its receiver has left may have an unknown outcome.
 //! - A leave may abandon accepted work after half of its timeout, does not wait for expired requests,
-//!   and need not refuse local messages.
+//!   and need not refuse local messages. It only reports a local one-way message that arrives during its last steps.
 //! - A link that loses a connection while it is still connecting may wait for `tcp_timeout`.
 //! - Leaves and latencies are checked only while no unrelated fault can have an effect.
 

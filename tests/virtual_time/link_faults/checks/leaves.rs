@@ -54,6 +54,13 @@ fn violated_check(leave: &Leave, entry: &Entry) -> Option<Check> {
         return Some(Check::LeaveRefusesWork);
     }
 
+    // The last steps of a leave no longer wait for handlers, but the node still accepts its own one-way messages.
+    // `check_unhandled` requires that the report counts such a message.
+    let last_steps = start.max(leave.ended.saturating_sub(NOTICE_TIME));
+    if !is_remote && !entry.kind.is_request() && entry.called > last_steps {
+        return None;
+    }
+
     let end_of_grace = start + leave.timeout / 2;
     let had_time = leave.ended < end_of_grace || entry.is_finished_by(end_of_grace - NOTICE_TIME / 2);
     let is_response_lost = entry.kind.is_request()
