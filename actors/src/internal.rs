@@ -16,7 +16,6 @@ use crate::metrics::{DropReason, RateLimitMetrics, RegistryMetrics};
 use crate::public_types::trace_hook::SpanRelation;
 use crate::runtime::Restarts;
 use crate::runtime::trace_hook::SpanLabel;
-use crate::runtime::type_mismatches;
 use crate::supervisor::{Event, RestartPolicy, Supervisor};
 use crate::{
     AskError, BroadcastSent, Cluster, FromPeer, MapOptions, MessageType, NodeId, Peer, PeerMessage,
@@ -47,22 +46,22 @@ pub use crate::joining::decision::{Basis, Decision};
 pub use crate::joining::health::{JoinHealth, OddSide, START_PERIOD};
 pub use crate::maps::handles::LocalCopy;
 pub use crate::messaging::handlers::{Batch, Call, CallReply, FlowGate};
+pub use crate::messaging::message_bytes::{MessageBytes, encode_message};
 pub use crate::messaging::relay::{Forwarder, Relayed, Waiting};
 pub use crate::messaging::transfers::Transfer;
+pub use crate::messaging::type_mismatches::{Direction, TypeMismatch};
 pub use crate::metrics::topics::TopicCounters;
 pub use crate::public_types::embedded::{Embedded, Encoding};
 pub use crate::public_types::handler_span::SavedSpan;
 pub use crate::public_types::json::fields::{decode_value, unknown_fields};
 pub use crate::public_types::link_observer::LinkObserver;
-pub use crate::public_types::message_bytes::MessageBytes;
-pub use crate::public_types::peer_message::{encode_in, encode_message, encode_value, why_undecodable};
+pub use crate::public_types::peer_message::{encode_in, encode_value, why_undecodable};
 pub use crate::public_types::readiness::{DRAIN_TAG, Eligibility, needing_work};
 pub use crate::runtime::clock::{after, now};
 pub use crate::runtime::logs::limiter::LogLimiter;
 pub use crate::runtime::slices::{drop_in_background, let_waiters_lock};
 pub use crate::runtime::text_file::{decode_text, read_text_file};
 pub use crate::runtime::thread::start_system;
-pub use crate::runtime::type_mismatches::{Direction, TypeMismatch};
 pub use crate::runtime::waits::Wait;
 pub use crate::supervisor::spawn::can_run_actors;
 
@@ -273,7 +272,12 @@ pub fn count_undelivered(cluster: &Cluster) {
 
 /// Records and logs that `peer` could not decode an `M` that this node has sent inside an envelope.
 pub fn report_undecodable<M: PeerMessage>(peer: &Peer) {
-    type_mismatches::report_undecodable(&peer.node.core, peer.id(), M::KIND, std::any::type_name::<M>());
+    peer.node.links.mismatches.report_undecodable(
+        &peer.node.core,
+        peer.id(),
+        M::KIND,
+        std::any::type_name::<M>(),
+    );
 }
 
 /// Counts and logs that the `bytes`, which `from` has sent in pieces, are not a valid `M`.
@@ -284,7 +288,7 @@ pub fn report_unreadable<M: PeerMessage>(cluster: &Cluster, from: &NodeId, bytes
 
 /// Records that a request has failed because the keyed actors on `peer` do not handle its `kind`.
 pub fn report_unhandled(cluster: &Cluster, peer: &NodeId, kind: &'static str) {
-    let mismatches = &cluster.node().core.mismatches;
+    let mismatches = &cluster.node().messaging.links.mismatches;
     let difference = "the keyed actors have no handler for this KIND";
     mismatches.note_difference(peer, kind, Direction::Outgoing, difference);
     mismatches.note_refusal(peer, kind, Direction::Outgoing);
@@ -293,7 +297,7 @@ pub fn report_unhandled(cluster: &Cluster, peer: &NodeId, kind: &'static str) {
 /// Returns the type mismatches with live members that have made a message fail less than `window` ago.
 pub fn type_mismatches(cluster: &Cluster, window: Duration) -> Vec<TypeMismatch> {
     let core = &cluster.node().core;
-    let mut recent = core.mismatches.recent(window);
+    let mut recent = cluster.node().messaging.links.mismatches.recent(window);
     recent.retain(|mismatch| core.live_member(&mismatch.peer).is_some());
     recent
 }

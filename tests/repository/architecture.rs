@@ -54,7 +54,8 @@ relay  function  traced_addr  address_tables
 channel
 handlers
 send_queues
-answers  broadcasts  senders  subscription  traced_response  transfers",
+answers  broadcasts  outcome  senders  subscription  traced_response  transfers
+main_user  message_bytes  type_mismatches",
     ..NODE
 };
 

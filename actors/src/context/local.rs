@@ -13,9 +13,9 @@ use rand::RngExt;
 use rand::rngs::Xoshiro256PlusPlus;
 use tokio::sync::Semaphore;
 
-use crate::context::delivery::QueuedBroadcast;
 use crate::context::held_packets::HeldPackets;
 use crate::context::packet_streams::PacketStreams;
+use crate::context::queued_broadcast::QueuedBroadcast;
 use crate::context::shared::NodeShared;
 use crate::network::Endpoint;
 use crate::runtime::tasks::LocalTask;

@@ -5,13 +5,12 @@
 
 pub(crate) mod actor_messages;
 pub(crate) mod datagrams;
-pub(crate) mod delivery;
 pub(crate) mod held_packets;
 pub(crate) mod local;
-pub(crate) mod outcome;
 pub(crate) mod packet_streams;
 pub(crate) mod packets;
 mod probation;
+pub(crate) mod queued_broadcast;
 mod routes;
 pub(crate) mod shared;
 pub(crate) mod streams;

@@ -16,8 +16,8 @@ use memberlist_protocol::wire::message::Message;
 
 use crate::context::NodeLocal;
 use crate::context::actor_messages::ToDetector;
-use crate::context::delivery::QueuedBroadcast;
 use crate::context::held_packets::HeldPacket;
+use crate::context::queued_broadcast::QueuedBroadcast;
 use crate::metrics::DropReason;
 use crate::runtime::{LogLine, log};
 

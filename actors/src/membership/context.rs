@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicUsize;
 use memberlist_protocol::detector::probe::Detector;
 use memberlist_protocol::gossip::relay::Relays;
 
-use crate::context::delivery::QueuedBroadcast;
+use crate::context::queued_broadcast::QueuedBroadcast;
 use crate::context::{NodeLocal, NodeShared};
 use crate::joining::JoiningNode;
 use crate::messaging::broadcasts::SeenBroadcasts;

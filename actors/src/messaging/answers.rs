@@ -16,9 +16,9 @@ use memberlist_protocol::wire::native as codec;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::messaging::message_bytes::MessageBytes;
 use crate::metrics::DropReason;
 use crate::public_types::json::Json;
-use crate::public_types::message_bytes::MessageBytes;
 use crate::public_types::peer_message::{FromPeer, PeerMessage, Request, collect_bytes};
 use crate::public_types::{AskError, UserBytes, readable};
 use crate::runtime::{Core, LogLine, Subject, log, logs};

@@ -22,12 +22,13 @@ pub(crate) struct MessagingLocal {
 
 impl MessagingLocal {
     pub(crate) fn new(local: Rc<NodeLocal>, messaging: Arc<MessagingNode>) -> Self {
+        let handlers = Rc::new(Handlers::new(messaging.links.mismatches.clone()));
         Self {
             core: local.core.clone(),
             shared: local.shared.clone(),
             local,
             messaging,
-            handlers: Rc::default(),
+            handlers,
             senders: Senders::default(),
         }
     }

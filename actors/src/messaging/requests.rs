@@ -17,12 +17,12 @@ use memberlist_protocol::wire::handler_name::{HandlerName, MAX_NUMBERED_KIND};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::context::delivery::DeliveryReport;
-use crate::context::outcome::lost;
 use crate::messaging::context::MessagingNode;
+use crate::messaging::message_bytes::MessageBytes;
+use crate::messaging::outcome::lost;
+use crate::messaging::send_queues::delivery::DeliveryReport;
 use crate::messaging::send_queues::waiters::RETRY_INTERVAL;
 use crate::messaging::send_queues::{MessageKind, OutboundMessage, WhenFull};
-use crate::public_types::message_bytes::MessageBytes;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::{self, PeerMessage};
 use crate::public_types::{AskError, NotSent, SendError};

@@ -10,7 +10,6 @@ pub(crate) mod join_state;
 pub(crate) mod json;
 pub(crate) mod leave_report;
 pub(crate) mod link_observer;
-pub(crate) mod message_bytes;
 pub(crate) mod message_type;
 pub(crate) mod peer_message;
 pub(crate) mod questions;

@@ -5,7 +5,7 @@
 //! | function | result |
 //! |---|---|
 //! | [`encode`] | `Bytes`, which many recipients can share |
-//! | [`encode_message`] | [`MessageBytes`], for a single recipient |
+//! | [`collect_bytes`] | any type, such as the `MessageBytes` for a single recipient |
 //! | [`encode_in`] | lends the buffer to a closure |
 //! | [`encode_value`] | lends the buffer to a closure, and accepts values that are not messages |
 
@@ -26,7 +26,6 @@ use serde::de::DeserializeOwned;
 use crate::public_types::handler_span::HandlerSpan;
 use crate::public_types::json::Json;
 use crate::public_types::json::fields::decode_value;
-use crate::public_types::message_bytes::MessageBytes;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::{AskError, SendError, readable};
 use crate::supervisor::catch;
@@ -207,16 +206,6 @@ pub fn encode<M: PeerMessage>(msg: &M) -> Result<Bytes, SendError> {
     collect_bytes(|bytes| write(msg, bytes), Bytes::copy_from_slice)
 }
 
-/// Encodes a message for a single recipient. A short message usually needs no allocation.
-///
-/// # Errors
-/// Returns [`SendError::Encode`] if the message cannot be encoded.
-#[inline]
-pub fn encode_message<M: PeerMessage>(msg: &M) -> Result<MessageBytes, SendError> {
-    check::<M>();
-    collect_bytes(|bytes| write(msg, bytes), |bytes| bytes.into())
-}
-
 /// Returns the bytes that `write` produces. A short result is passed to `copy`, so that its buffer can be reused. A
 /// long result takes over the buffer, which is too large to retain.
 #[inline]
@@ -273,7 +262,7 @@ pub(crate) fn decode_result<M: PeerMessage>(bytes: &[u8]) -> Result<M::Result, A
 
 /// Encodes a message into the empty buffer `out`, and checks that a receiver could decode it. The first message of a
 /// type also creates the type's description.
-fn write<M: PeerMessage>(msg: &M, out: &mut Vec<u8>) -> Result<(), SendError> {
+pub(crate) fn write<M: PeerMessage>(msg: &M, out: &mut Vec<u8>) -> Result<(), SendError> {
     let is_first_of_type = if M::IS_JSON {
         codec::encode_payload(&Json(msg), out).map_err(SendError::Encode)?;
         readable::check::<Json<M>>(out).map_err(SendError::Encode)?

@@ -11,7 +11,6 @@ pub(crate) mod intake;
 pub(crate) mod last_contact;
 pub(crate) mod latest;
 pub(crate) mod logs;
-pub(crate) mod main_user;
 pub(crate) mod overload;
 pub(crate) mod refused_peers;
 pub(crate) mod restarts;
@@ -25,7 +24,6 @@ pub(crate) mod text_file;
 pub(crate) mod thread;
 pub(crate) mod timers;
 pub(crate) mod trace_hook;
-pub(crate) mod type_mismatches;
 pub(crate) mod user_thread;
 pub(crate) mod waits;
 
@@ -61,7 +59,6 @@ use crate::runtime::refused_peers::RefusedPeers;
 use crate::runtime::rewritten_sources::RewrittenSources;
 use crate::runtime::subscribers::Publisher;
 use crate::runtime::timers::Timers;
-use crate::runtime::type_mismatches::TypeMismatches;
 use crate::runtime::waits::Waits;
 use crate::test_hooks::fail_points::Hooks;
 
@@ -76,8 +73,6 @@ pub(crate) struct Core {
     pub(crate) refused: RefusedPeers,
     /// The recent signs that a proxy rewrites the source addresses of incoming traffic.
     pub(crate) rewritten: RewrittenSources,
-    /// The message types of which a peer has an incompatible version.
-    pub(crate) mismatches: TypeMismatches,
     /// The random number generator for code that may run on any thread.
     pub(crate) shared_rng: Mutex<Xoshiro256PlusPlus>,
     /// Test hooks.
@@ -123,7 +118,6 @@ impl Core {
             logs: Arc::new(Logs::new(view.follow())),
             refused: RefusedPeers::default(),
             rewritten: RewrittenSources::default(),
-            mismatches: TypeMismatches::default(),
             view,
             shared_rng: Mutex::new(shared_rng),
             hooks,

@@ -10,7 +10,7 @@ use memberlist_protocol::membership::{Member, NodeId};
 use memberlist_protocol::wire::message::UserBroadcast;
 use memberlist_protocol::wire::relay::BroadcastId;
 
-use crate::context::delivery::QueuedBroadcast;
+use crate::context::queued_broadcast::QueuedBroadcast;
 use crate::public_types::NotSent;
 use crate::runtime::inbox::{Item, Named, messages};
 use crate::runtime::{Inbox, Reply};

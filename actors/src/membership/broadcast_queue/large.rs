@@ -8,8 +8,9 @@ use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::message::UserBroadcast;
 
 use super::BroadcastQueue;
-use crate::context::delivery::{BroadcastFanout, DeliveryReport, QueuedBroadcast};
+use crate::context::queued_broadcast::QueuedBroadcast;
 use crate::messaging::broadcasts::encode_for_link;
+use crate::messaging::send_queues::delivery::{BroadcastFanout, DeliveryReport};
 use crate::messaging::send_queues::{MessageKind, OutboundMessage, losses};
 use crate::metrics::DropReason;
 use crate::public_types::{Cause, NotSent};

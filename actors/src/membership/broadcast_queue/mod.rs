@@ -30,7 +30,7 @@ use tokio::time::timeout_at;
 
 use crate::context::NodeLocal;
 use crate::context::actor_messages::{BroadcastRequest, ToQueue};
-use crate::context::delivery::QueuedBroadcast;
+use crate::context::queued_broadcast::QueuedBroadcast;
 use crate::membership::context::MembershipNode;
 use crate::metrics::DropReason;
 use crate::metrics::actor_names::QUEUE;

@@ -18,7 +18,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 
 use super::{BODY_OVERHEAD, BroadcastQueue};
 use crate::context::actor_messages::RelayHeader;
-use crate::context::delivery::QueuedBroadcast;
+use crate::context::queued_broadcast::QueuedBroadcast;
 use crate::metrics::increment;
 use crate::runtime::now;
 

@@ -9,8 +9,8 @@ use memberlist_protocol::wire::message::UserBroadcast;
 use memberlist_protocol::wire::relay::BroadcastId;
 
 use super::BroadcastQueue;
-use crate::context::delivery::DeliveryReport;
 use crate::messaging::broadcasts::encode_for_link;
+use crate::messaging::send_queues::delivery::DeliveryReport;
 use crate::messaging::send_queues::{MessageKind, OutboundMessage, losses};
 use crate::public_types::SendError;
 use crate::runtime::now;

@@ -16,19 +16,19 @@ use memberlist_protocol::wire::tagged_kind;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::context::delivery::DeliveryReport;
 use crate::messaging::answers::HandlerResult;
 use crate::messaging::context::MessagingNode;
 use crate::messaging::handlers::route::{describe_sender, refuse};
 use crate::messaging::handlers::{IncomingMessage, Payload, UnlinkedMessage};
 use crate::messaging::local::MessagingLocal;
+use crate::messaging::message_bytes::MessageBytes;
+use crate::messaging::send_queues::delivery::DeliveryReport;
 use crate::messaging::send_queues::{MessageKind, OutboundMessage};
+use crate::messaging::type_mismatches::Direction;
 use crate::metrics::DropReason;
 use crate::public_types::Sender;
-use crate::public_types::message_bytes::MessageBytes;
 use crate::public_types::message_type::MessageType;
 use crate::runtime::logs::Subject;
-use crate::runtime::type_mismatches::Direction;
 use crate::runtime::{Core, LogLine, Reply, after, log, logs};
 
 /// The message KIND that is used to request a schema from a peer. The request's payload identifies a message
@@ -65,7 +65,7 @@ impl MessagingLocal {
                 return;
             };
             if let Err(reason) = comparison {
-                report_mismatch(&self.core, from, served, &reason);
+                report_mismatch(&self.messaging, from, served, &reason);
                 refuse_as_undecodable(&self.core, message);
                 return;
             }
@@ -200,14 +200,15 @@ fn send_receipt(reply: Option<Reply<Receipt>>, receipt: Receipt) {
 }
 
 /// Records and logs that the sender's type is incompatible with `served`, the type of the local handler.
-fn report_mismatch(core: &Core, from: &Sender, served: &MessageType, reason: &str) {
+fn report_mismatch(node: &MessagingNode, from: &Sender, served: &MessageType, reason: &str) {
+    let core = &node.core;
     let Some(peer) = from.id() else {
         log_refusal(core, from, served, FIELDS_DIFFER, reason);
         return;
     };
 
-    core.mismatches.note_difference(peer, served.kind(), Direction::Incoming, reason);
-    core.mismatches.note_refusal(peer, served.kind(), Direction::Incoming);
+    node.links.mismatches.note_difference(peer, served.kind(), Direction::Incoming, reason);
+    node.links.mismatches.note_refusal(peer, served.kind(), Direction::Incoming);
 
     // Unlike the line of `log_refusal`, this line is tagged with its cause.
     let (name, from) = describe_sender(from);

@@ -29,6 +29,8 @@ use memberlist_protocol::wire::message::{MAX_KIND, Receipt};
 use crate::context::actor_messages::Backlog;
 use crate::messaging::answers::Answer;
 use crate::messaging::send_queues::ReceivedTypes;
+use crate::messaging::send_queues::types::LoggedMismatches;
+use crate::messaging::type_mismatches::TypeMismatches;
 use crate::metrics::DropReason;
 use crate::public_types::Sender;
 use crate::public_types::handler_span::HandlerSpan;
@@ -156,7 +158,6 @@ impl<'a> IncomingMessage<'a> {
 }
 
 /// All handlers of a node, for use on the node's thread.
-#[derive(Default)]
 pub(crate) struct Handlers {
     pub(crate) table: Arc<HandlerTable>,
     pumps: Pumps,
@@ -165,6 +166,15 @@ pub(crate) struct Handlers {
 }
 
 impl Handlers {
+    pub(crate) fn new(mismatches: Arc<TypeMismatches>) -> Self {
+        Self {
+            table: Arc::new(HandlerTable::new(LoggedMismatches::new(mismatches))),
+            pumps: Pumps::default(),
+            uploads: RefCell::default(),
+            remote_types: RemoteTypes::default(),
+        }
+    }
+
     pub(crate) fn has_upload_handler(&self, name: HandlerName<'_>) -> bool {
         self.uploads.borrow().contains_key(&name)
     }

@@ -21,12 +21,12 @@ use super::owner::HandlerOwner;
 use super::queue::{HandlerQueue, MessageQueue, QueuedMessage};
 use super::route::{Route, check_same_type, pause_sender, refuse, refuse_unserved};
 use crate::context::actor_messages::Backlog;
+use crate::messaging::main_user::MainUser;
 use crate::messaging::send_queues::types::LoggedMismatches;
 use crate::metrics::DropReason;
 use crate::public_types::UserBytes;
 use crate::public_types::handler_span::HandlerSpan;
 use crate::runtime::intake::Accepted;
-use crate::runtime::main_user::MainUser;
 use crate::runtime::{Core, thread};
 use crate::supervisor::catch;
 
@@ -240,6 +240,10 @@ impl FoundHandler<'_> {
 }
 
 impl HandlerTable {
+    pub(super) fn new(mismatches: LoggedMismatches) -> Self {
+        Self { mismatches, ..Self::default() }
+    }
+
     pub(super) fn read(&self) -> RwLockReadGuard<'_, Routes> {
         ignore_poison(self.routes.read())
     }

@@ -16,12 +16,12 @@ use memberlist_protocol::wire::handler_name::HandlerName;
 use tokio::time::Instant;
 
 use crate::context::datagrams::Target;
-use crate::context::delivery::DeliveryReport;
-use crate::context::outcome::{self, OutcomeReceiver};
 use crate::messaging::context::MessagingNode;
+use crate::messaging::message_bytes::{MessageBytes, encode_message};
+use crate::messaging::outcome::{self, OutcomeReceiver};
 use crate::messaging::requests::Response;
+use crate::messaging::send_queues::delivery::DeliveryReport;
 use crate::messaging::send_queues::{Link, LinkStatus, MessageKind, OutboundMessage, WhenFull, losses};
-use crate::public_types::message_bytes::MessageBytes;
 use crate::public_types::message_type::{FindType, MessageType};
 use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::{AskError, Cause, NotSent, SendError, peer_message};
@@ -254,7 +254,7 @@ impl Peer {
     ///   capacity instead.
     /// - [`SendError::Stopped`] if the node has stopped.
     pub fn send<M: PeerMessage>(&self, message: &M) -> Result<Sent, SendError> {
-        let bytes = peer_message::encode_message(message)?;
+        let bytes = encode_message(message)?;
         self.queue_typed::<M>(bytes, WhenFull::Fail)
     }
 
@@ -266,7 +266,7 @@ impl Peer {
     /// # Errors
     /// Returns the same errors as [`send`](Self::send), except [`SendError::Full`].
     pub async fn send_wait<M: PeerMessage>(&self, message: &M) -> Result<Sent, SendError> {
-        let bytes = peer_message::encode_message(message)?;
+        let bytes = encode_message(message)?;
         let try_queue = || self.queue_typed::<M>(bytes.clone(), WhenFull::Wait);
         self.node.queue_in_turn(&self.id, self.handler(M::KIND), try_queue).await
     }
@@ -334,7 +334,7 @@ impl Peer {
         message: &M,
         deadline: Instant,
     ) -> Result<Response, AskError> {
-        let bytes = peer_message::encode_message(message).map_err(AskError::Send)?;
+        let bytes = encode_message(message).map_err(AskError::Send)?;
         self.queue_request::<M>(bytes, deadline, WhenFull::Fail).map_err(AskError::Send)
     }
 
@@ -355,7 +355,7 @@ impl Peer {
         message: &M,
         timeout: Duration,
     ) -> Result<impl Future<Output = Result<M::Result, AskError>> + Send + use<M>, SendError> {
-        let bytes = peer_message::encode_message(message)?;
+        let bytes = encode_message(message)?;
         let deadline = Instant::from_std(after(timeout));
 
         let try_queue = || {
@@ -528,7 +528,7 @@ impl Peer {
     /// Queues a one-way message for the peer without returning a future for the delivery result. A failed
     /// delivery is logged instead.
     pub(super) fn forward<M: PeerMessage>(&self, message: &M) -> Result<(), SendError> {
-        let bytes = peer_message::encode_message(message)?;
+        let bytes = encode_message(message)?;
         let find_type: FindType = MessageType::find::<M>;
         self.queue_one_way(M::KIND, M::LANE, Some(find_type), bytes, DeliveryReport::Log, WhenFull::Fail)
     }

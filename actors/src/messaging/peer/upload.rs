@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{Peer, missing_member_error};
 use crate::context::actor_messages::{OutboundUpload, ToTransport};
-use crate::context::outcome::lost;
+use crate::messaging::outcome::lost;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::upload::{BodyPiece, MAX_BUFFERED_CHUNKS, MAX_CHUNK_BYTES};

@@ -24,7 +24,7 @@ use memberlist_protocol::wire::link::{AnswerKind, DeliveryMode, Frame, MessageFr
 use super::buffers::WriteBuffer;
 use super::connection::reconnect_window;
 use crate::messaging::answers::{Answer, AnswerSink, HandlerResult, ResponseState, report_lost};
-use crate::public_types::message_bytes::MessageBytes;
+use crate::messaging::message_bytes::MessageBytes;
 use crate::runtime::inbox::keep_waker;
 use crate::runtime::{Core, now};
 

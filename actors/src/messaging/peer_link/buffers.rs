@@ -13,8 +13,8 @@ use memberlist_protocol::wire::link::{Frame, LENGTH, read};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::context::streams::StreamError;
+use crate::messaging::message_bytes::MessageBytes;
 use crate::network::channel::Channel;
-use crate::public_types::message_bytes::MessageBytes;
 
 /// Maximum number of bytes per read.
 const MAX_READ_SIZE: usize = 256 * 1024;

@@ -20,9 +20,9 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::buffers::{BufferedFrames, FrameLimits, ReadBuffer, WriteBuffer};
 use crate::context::streams::StreamError;
+use crate::messaging::main_user::MainUser;
 use crate::metrics::Counters;
 use crate::network::channel::Channel;
-use crate::runtime::main_user::MainUser;
 
 /// Number of loop iterations after which a busy connection yields to other tasks.
 const MAX_ITERATIONS: usize = 8;

@@ -33,9 +33,9 @@ use super::LinkNode;
 use super::buffers::FrameLimits;
 use super::connection::{Connection, Interruption, LinkEnd};
 use crate::context::streams::{FramedStream, StreamError};
+use crate::messaging::main_user::MainUser;
 use crate::metrics::increment;
 use crate::network::channel::Channel;
-use crate::runtime::main_user::MainUser;
 use crate::runtime::{Core, thread};
 use crate::supervisor::catch;
 

@@ -19,12 +19,12 @@ use super::inbound::{Inbound, InboundKey};
 use crate::context::streams::StreamError;
 use crate::messaging::answers::{Answer, AnswerSink, HandlerResult};
 use crate::messaging::handlers::{IncomingMessage, Payload};
+use crate::messaging::message_bytes::MessageBytes;
 use crate::messaging::peer_link::LinkNode;
 use crate::messaging::send_queues::message::{MessageKind, assumed_welcome};
 use crate::messaging::send_queues::peer_queue::Link;
 use crate::messaging::send_queues::types::{ReceivedTypes, SentTypes};
 use crate::public_types::Sender;
-use crate::public_types::message_bytes::MessageBytes;
 use crate::runtime::{Core, now};
 
 /// Maximum number of messages delivered before yielding to other tasks.

@@ -20,10 +20,10 @@ use super::series::{DeliveredSeries, Series};
 use crate::context::streams::StreamError;
 use crate::messaging::handlers::HandlerTable;
 use crate::messaging::local::MessagingLocal;
+use crate::messaging::main_user::MainUser;
 use crate::messaging::peer_link::buffers::{BufferedFrames, WriteBuffer};
 use crate::messaging::peer_link::connection::{FRAMES_PER_TURN, KEEPALIVE_INTERVAL, LinkEnd, MAX_SILENCES};
 use crate::messaging::peer_link::{LinkCapacity, LinkNode};
-use crate::runtime::main_user::MainUser;
 use crate::runtime::{Core, now};
 
 /// The progress of a message for which no handler was found. The application may have registered a handler

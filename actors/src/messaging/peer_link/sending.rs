@@ -23,13 +23,13 @@ use memberlist_protocol::wire::{WireError, link as frames};
 use super::delayed_ack::DelayedAck;
 use super::stall_watch::{Activity, StallWatch};
 use crate::context::streams::StreamError;
+use crate::messaging::main_user::MainUser;
 use crate::messaging::peer_link::buffers::WriteBuffer;
 use crate::messaging::peer_link::connection::{KEEPALIVE_INTERVAL, LinkEnd, MAX_SILENCES};
 use crate::messaging::peer_link::{LinkCapacity, LinkNode, connection};
 use crate::messaging::send_queues::peer_clock::PeerClock;
 use crate::messaging::send_queues::peer_queue::Link;
 use crate::messaging::send_queues::types::SentTypes;
-use crate::runtime::main_user::MainUser;
 use crate::runtime::{Core, now};
 
 /// Maximum size of the peer's reply in the link handshake (the welcome), in bytes. The limit is large because

@@ -11,9 +11,9 @@ use super::buffers::BufferedFrames;
 use super::inbound::{InboundConnection, InboundState};
 use crate::messaging::dispatch::without_handler;
 use crate::messaging::handlers::{FoundHandler, IncomingMessage, Payload};
+use crate::messaging::main_user::MainUser;
 use crate::metrics::DropReason;
 use crate::runtime::Core;
-use crate::runtime::main_user::MainUser;
 
 /// A series of messages whose first sequence number has been checked.
 pub(super) struct Series<'a> {

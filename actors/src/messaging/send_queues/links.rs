@@ -15,6 +15,7 @@ use memberlist_protocol::membership::table::Change;
 use super::budget::QueueBudget;
 use super::peer_queue::Link;
 use crate::messaging::send_queues::ToLink;
+use crate::messaging::type_mismatches::TypeMismatches;
 use crate::public_types::{Cause, SendError};
 use crate::runtime::Core;
 
@@ -28,6 +29,8 @@ pub(crate) struct Links {
     is_leaving: AtomicBool,
     /// The memory budget that all links share.
     pub(crate) budget: Arc<QueueBudget>,
+    /// The message types of which a peer has an incompatible version.
+    pub(crate) mismatches: Arc<TypeMismatches>,
 }
 
 #[derive(Default)]
@@ -61,7 +64,12 @@ impl Links {
     /// Creates an empty registry whose links may queue `max_bytes` in total.
     pub(crate) fn new(max_bytes: usize) -> Self {
         let budget = Arc::new(QueueBudget::new(max_bytes));
-        Self { registry: Mutex::default(), is_leaving: AtomicBool::new(false), budget }
+        Self {
+            registry: Mutex::default(),
+            is_leaving: AtomicBool::new(false),
+            budget,
+            mismatches: Arc::default(),
+        }
     }
 
     /// Returns the link to a peer, creating it if necessary. The returned flag is true if the link is new. In
@@ -100,7 +108,8 @@ impl Links {
         if core.live_member(peer).is_none() && !is_this_node() {
             return Err(SendError::Gone);
         }
-        let link = Arc::new(Link::new(peer.clone(), core.next_id(), self.budget.clone()));
+        let link =
+            Arc::new(Link::new(peer.clone(), core.next_id(), self.budget.clone(), self.mismatches.clone()));
         registry.links.insert(peer.clone(), link.clone());
         Ok((link, true))
     }

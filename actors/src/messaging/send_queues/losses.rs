@@ -8,7 +8,7 @@ use memberlist_protocol::membership::NodeId;
 
 use super::Link;
 use super::message::{LostMessage, MessageKind};
-use crate::context::delivery::{DeliveryReport, is_refusal};
+use crate::messaging::send_queues::delivery::{DeliveryReport, is_refusal};
 use crate::metrics::DropReason;
 use crate::public_types::{Cause, NotSent, SendError};
 use crate::runtime::{Core, LogLine, Subject, log, logs};

@@ -11,8 +11,8 @@ use memberlist_protocol::wire::message::Receipt;
 
 use super::peer_clock::PeerClock;
 use super::shares::WhenFull;
-use crate::context::delivery::DeliveryReport;
-use crate::public_types::message_bytes::MessageBytes;
+use crate::messaging::message_bytes::MessageBytes;
+use crate::messaging::send_queues::delivery::DeliveryReport;
 use crate::public_types::message_type::FindType;
 use crate::public_types::{Cause, NotSent};
 

@@ -11,6 +11,7 @@
 
 mod actor_messages;
 pub(crate) mod budget;
+pub(crate) mod delivery;
 pub(crate) mod links;
 pub(crate) mod losses;
 pub(crate) mod message;

@@ -13,7 +13,7 @@ use memberlist_protocol::wire::handler_name::HandlerName;
 
 use super::handshake::select_lane;
 use super::{Link, LinkState};
-use crate::context::delivery::DeliveryReport;
+use crate::messaging::send_queues::delivery::DeliveryReport;
 use crate::messaging::send_queues::message::OutboundMessage;
 use crate::messaging::send_queues::shares::{Usage, WhenFull};
 use crate::public_types::{Cause, SendError};

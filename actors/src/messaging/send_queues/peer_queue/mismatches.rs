@@ -8,8 +8,8 @@ use memberlist_protocol::wire::schema::compare::Mismatch;
 use super::Link;
 use crate::messaging::send_queues::message::{LostMessage, MessageKind};
 use crate::messaging::send_queues::types::SentTypes;
+use crate::messaging::type_mismatches::Direction;
 use crate::public_types::message_type::{MessageType, refusal_reason};
-use crate::runtime::type_mismatches::{Direction, report_undecodable};
 use crate::runtime::{Core, LogLine, Subject, log, logs};
 
 impl Link {
@@ -19,7 +19,7 @@ impl Link {
         let Some(kind) = sent_types.kind(name) else { return };
         let Ok(served) = Schema::read(served) else { return };
         if let Some(reason) = sent_types.why_messages_may_fail(name, &served) {
-            core.mismatches.note_difference(&self.peer, kind, Direction::Outgoing, &reason);
+            self.mismatches.note_difference(&self.peer, kind, Direction::Outgoing, &reason);
         }
 
         let Some((sent, mismatch)) = sent_types.first_incompatible(name, &served) else { return };
@@ -34,13 +34,13 @@ impl Link {
         let (MessageKind::Tell(handler) | MessageKind::Ask(handler, _)) = message.kind else { return };
         let is_logged = self.lock().incompatible_kinds.contains(handler.kind);
         if is_logged {
-            core.mismatches.note_refusal(&self.peer, handler.kind, Direction::Outgoing);
+            self.mismatches.note_refusal(&self.peer, handler.kind, Direction::Outgoing);
             return;
         }
 
         let message_type = message.find_type.and_then(|find_type| find_type());
         let type_name = message_type.map_or("bytes", |message_type| message_type.name());
-        report_undecodable(core, &self.peer, handler.kind, type_name);
+        self.mismatches.report_undecodable(core, &self.peer, handler.kind, type_name);
     }
 }
 

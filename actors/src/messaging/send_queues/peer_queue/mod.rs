@@ -27,12 +27,13 @@ use super::peer_clock::PeerClock;
 use super::shares::Shares;
 use super::stalls::Stalls;
 use super::waiters::Waiters;
-use crate::context::delivery::DeliveryReport;
+use crate::messaging::main_user::MainUser;
 use crate::messaging::send_queues::ToLink;
+use crate::messaging::send_queues::delivery::DeliveryReport;
+use crate::messaging::type_mismatches::TypeMismatches;
 use crate::metrics::{DropReason, increment};
 use crate::public_types::{Cause, LinkEvent, NotSent};
 use crate::runtime::inbox::keep_waker;
-use crate::runtime::main_user::MainUser;
 use crate::runtime::overload::Overload;
 use crate::runtime::{Core, Inbox, now};
 
@@ -222,10 +223,16 @@ pub(crate) struct Link {
     pub(crate) upload_handshakes: Semaphore,
     /// The memory budget that all links share.
     budget: Arc<QueueBudget>,
+    mismatches: Arc<TypeMismatches>,
 }
 
 impl Link {
-    pub(super) fn new(peer: NodeId, number: u64, budget: Arc<QueueBudget>) -> Self {
+    pub(super) fn new(
+        peer: NodeId,
+        number: u64,
+        budget: Arc<QueueBudget>,
+        mismatches: Arc<TypeMismatches>,
+    ) -> Self {
         let state = LinkState {
             queue: LinkSender::new(UNLIMITED, UNLIMITED),
             shares: Shares::default(),
@@ -261,6 +268,7 @@ impl Link {
             stalls: Stalls::default(),
             upload_handshakes: Semaphore::new(MAX_UPLOAD_HANDSHAKES),
             budget,
+            mismatches,
         }
     }
 

@@ -254,7 +254,7 @@ mod tests {
     fn pause_from_the_bulk_connection_applies_unless_a_resume_has_overtaken_it() {
         let blob = MessageKind::Tell(HandlerName::of("blob/1"));
         let is_paused_after = |during_batch: fn(&Link)| {
-            let link = Link::new(NodeId::new("peer", 1), 1, Arc::new(QueueBudget::new(100)));
+            let link = Link::new(NodeId::new("peer", 1), 1, Arc::new(QueueBudget::new(100)), Arc::default());
             link.resume("blob/1");
             link.begin_bulk_batch(blob);
             during_batch(&link);

@@ -11,11 +11,11 @@ use memberlist_protocol::wire::link::AnswerKind;
 
 use super::pending::{MessageId, PendingTable};
 use super::{Link, LinkState};
-use crate::context::delivery::DeliveryReport;
 use crate::messaging::answers;
+use crate::messaging::message_bytes::MessageBytes;
+use crate::messaging::send_queues::delivery::DeliveryReport;
 use crate::messaging::send_queues::message::{EndedMessages, OutboundMessage, result_for_sender};
 use crate::metrics::DropReason;
-use crate::public_types::message_bytes::MessageBytes;
 use crate::public_types::{AskError, Cause, NotSent};
 use crate::runtime::{Core, Reply};
 

@@ -17,10 +17,10 @@ use memberlist_protocol::wire::schema::Schema;
 use memberlist_protocol::wire::schema::compare::Mismatch;
 
 use super::{MAX_SCHEMA_BYTES, MAX_SCHEMAS, OTHER_HANDLERS};
+use crate::messaging::type_mismatches::{Direction, TypeMismatches};
 use crate::public_types::Sender;
 use crate::public_types::message_type::{MessageType, list_changes, refusal_reason};
 use crate::runtime::logs::Subject;
-use crate::runtime::type_mismatches::Direction;
 use crate::runtime::{Core, LogLine, log, logs};
 
 /// Maximum number of type mismatches that a node remembers. They are remembered so that the same mismatch is
@@ -190,7 +190,7 @@ impl ReceivedTypes {
             Compatibility::Nothing => false,
         };
         if !is_accepted && let Some(peer) = sender.id() {
-            core.mismatches.note_refusal(peer, served.kind(), Direction::Incoming);
+            logged.recent.note_refusal(peer, served.kind(), Direction::Incoming);
         }
         is_accepted
     }
@@ -251,7 +251,7 @@ impl ReceivedTypes {
         if let Some(reason) = served.why_messages_may_fail(&sent, served.schema()) {
             self.unreported_mismatches.borrow_mut().push((name.into(), served.clone()));
             if let Some(peer) = sender.id() {
-                core.mismatches.note_difference(peer, served.kind(), Direction::Incoming, &reason);
+                logged.recent.note_difference(peer, served.kind(), Direction::Incoming, &reason);
             }
         }
 
@@ -327,12 +327,18 @@ fn log_mismatch(core: &Core, peer: &NodeId, sent: &Schema, served: &MessageType,
 /// The message type mismatches that have already been logged.
 #[derive(Default)]
 pub(crate) struct LoggedMismatches {
+    /// The table from which `doctor` reports a mismatch after its one log line.
+    recent: Arc<TypeMismatches>,
     by_peer_and_kind: Mutex<SortedSet<(NodeId, &'static str)>>,
     /// The served types for which a type with another path has arrived.
     other_paths: Mutex<SortedSet<TypeId>>,
 }
 
 impl LoggedMismatches {
+    pub(crate) fn new(recent: Arc<TypeMismatches>) -> Self {
+        Self { recent, ..Self::default() }
+    }
+
     /// Logs the result of comparing two types, unless they are the same or the result has been logged before.
     fn log_once(
         &self,

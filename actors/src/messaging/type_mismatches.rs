@@ -110,21 +110,21 @@ impl TypeMismatches {
             })
             .collect()
     }
-}
 
-/// Records and logs that `peer` could not decode a message. `sent` is the Rust name of the message's type.
-pub(crate) fn report_undecodable(core: &Core, peer: &NodeId, kind: &'static str, sent: &str) {
-    const TEXT: &str = "peer cannot decode a message; it serves a different type under this KIND";
+    /// Records and logs that `peer` could not decode a message. `sent` is the Rust name of the message's type.
+    pub(crate) fn report_undecodable(&self, core: &Core, peer: &NodeId, kind: &'static str, sent: &str) {
+        const TEXT: &str = "peer cannot decode a message; it serves a different type under this KIND";
 
-    let why = core.mismatches.note_refusal(peer, kind, Direction::Outgoing);
+        let why = self.note_refusal(peer, kind, Direction::Outgoing);
 
-    let subject = Subject::Messages(kind, peer.shared_name().clone());
-    let line = LogLine::PeerCannotDecode.of(subject);
-    let peer = logs::node(peer);
-    match why {
-        Some(why) => log!(core, line, warn[MessageTypes], kind, sent, %peer, %why, "{TEXT}"),
-        // The table has no entry, so `doctor` must report the warning itself.
-        None => log!(core, line, warn, kind, sent, %peer, "{TEXT}"),
+        let subject = Subject::Messages(kind, peer.shared_name().clone());
+        let line = LogLine::PeerCannotDecode.of(subject);
+        let peer = logs::node(peer);
+        match why {
+            Some(why) => log!(core, line, warn[MessageTypes], kind, sent, %peer, %why, "{TEXT}"),
+            // The table has no entry, so `doctor` must report the warning itself.
+            None => log!(core, line, warn, kind, sent, %peer, "{TEXT}"),
+        }
     }
 }
 

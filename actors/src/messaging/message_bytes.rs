@@ -7,6 +7,9 @@ use std::ops::Deref;
 
 use bytes::Bytes;
 
+use crate::public_types::SendError;
+use crate::public_types::peer_message::{PeerMessage, check, collect_bytes, write};
+
 /// The largest buffer that is reused, in bytes. The queues count only a message's length, so a short message must
 /// not get a much larger buffer.
 const MAX_SHORT_LEN: usize = 256;
@@ -16,6 +19,16 @@ const MAX_SPARE_BUFFERS: usize = 1024;
 
 thread_local! {
     static SPARE_BUFFERS: RefCell<Vec<Vec<u8>>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Encodes a message for a single recipient. A short message usually needs no allocation.
+///
+/// # Errors
+/// Returns [`SendError::Encode`] if the message cannot be encoded.
+#[inline]
+pub fn encode_message<M: PeerMessage>(msg: &M) -> Result<MessageBytes, SendError> {
+    check::<M>();
+    collect_bytes(|bytes| write(msg, bytes), |bytes| bytes.into())
 }
 
 /// An encoded message or response.
