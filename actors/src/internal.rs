@@ -47,6 +47,9 @@ pub use crate::joining::health::{JoinHealth, OddSide, START_PERIOD};
 pub use crate::maps::handles::LocalCopy;
 pub use crate::messaging::handlers::{Batch, Call, CallReply, FlowGate};
 pub use crate::messaging::message_bytes::{MessageBytes, encode_message};
+pub use crate::messaging::outcome::UnseenFailures;
+pub use crate::messaging::peer::send_wait;
+pub use crate::messaging::recipients::{failure_since, is_at_limit};
 pub use crate::messaging::relay::{Forwarder, Relayed, Waiting};
 pub use crate::messaging::transfers::Transfer;
 pub use crate::messaging::type_mismatches::{Direction, TypeMismatch};
@@ -181,7 +184,7 @@ pub async fn ask_until<M: PeerMessage>(
     msg: &M,
     deadline: tokio::time::Instant,
 ) -> Result<M::Result, AskError> {
-    let response = peer.begin_ask(msg, deadline)?;
+    let response = peer.begin_ask(msg, deadline).map_err(AskError::Send)?;
     peer.node.response::<M>(response, deadline).await
 }
 
@@ -203,12 +206,6 @@ pub fn recipient<M: PeerMessage<Result: Send>>(
 /// Returns the same errors as [`Cluster::broadcast`].
 pub fn broadcast_now<M: PeerMessage>(cluster: &Cluster, msg: &M) -> Result<BroadcastSent, SendError> {
     cluster.node().messaging.broadcast_message(msg, WhenAlone::Discard)
-}
-
-/// Returns whether messages of `kind` wait for the peer's handler; see [`Forwarder::is_at_limit`].
-pub fn is_at_limit(peer: &Peer, kind: &'static str) -> bool {
-    let link = peer.node.links.get(peer.id());
-    link.is_some_and(|link| link.is_at_limit(&peer.node.core, peer.handler(kind)))
 }
 
 /// Sets the observer of the node's links, unless the node already has one.
@@ -248,7 +245,7 @@ pub fn respond_in_place<M: PeerMessage>(
     cluster.node().register(Registration::responder(number, respond))
 }
 
-/// Removes a handler, and fails the messages that have not reached its mailbox.
+/// Removes a handler, and fails its unfinished messages. The handler skips those that it has not started.
 pub fn cancel_handler(mut subscription: Subscription) {
     subscription.end(Backlog::Discard);
 }

@@ -45,6 +45,7 @@ context",
 const MESSAGING: Layers = Layers {
     parent: &["messaging"],
     rows: "\
+recipients
 address
 peer  peer_link  uploads
 dispatch  own_broadcasts
@@ -56,6 +57,22 @@ handlers
 send_queues
 answers  broadcasts  outcome  senders  subscription  traced_response  transfers
 main_user  message_bytes  type_mismatches",
+    ..NODE
+};
+
+const HANDLERS: Layers = Layers {
+    parent: &["messaging", "handlers"],
+    rows: "\
+registration
+local
+table  uploads  pumps  remote_types
+route  pump
+incoming  feed
+results  window
+queue
+slots  target  load  wakeups  blocked
+calls  context  label  request_policy
+backpressure  deadline  gate  overload  owner  progress  ticker  woken",
     ..NODE
 };
 
@@ -71,8 +88,8 @@ services  eligibility
 registry",
 };
 
-/// The files that list modules or export items from any layer, and the unit test of released messages.
-const UNORDERED: [&str; 6] = ["lib", "mod", "compat", "internal", "prelude", "released"];
+/// The files that list modules or export items from any layer, and the unit tests.
+const UNORDERED: [&str; 7] = ["lib", "mod", "compat", "internal", "prelude", "released", "tests"];
 
 impl Layers {
     fn row(&self, module: &str) -> Option<usize> {
@@ -144,6 +161,11 @@ fn modules_of_messaging_import_only_from_lower_layers() {
 }
 
 #[test]
+fn handlers_import_only_in_the_direction_of_a_message() {
+    assert_none(&HANDLERS.wrong_imports());
+}
+
+#[test]
 fn directories_of_the_services_import_only_from_lower_layers() {
     assert_none(&SERVICES.wrong_imports());
 }
@@ -158,7 +180,7 @@ fn services_name_the_layer_of_each_import() {
 #[test]
 fn layers_list_each_module_and_stand_in_the_architecture_document() {
     let text = read_to_string(root().join("ARCHITECTURE.md")).expect("the architecture");
-    for layers in [NODE, MEMBERSHIP, MESSAGING, SERVICES] {
+    for layers in [NODE, MEMBERSHIP, MESSAGING, HANDLERS, SERVICES] {
         let listed: BTreeSet<String> = layers.rows.split_whitespace().map(String::from).collect();
         assert_eq!(listed, layers.modules_on_disk(), "add a new module to this test and to ARCHITECTURE.md");
         assert!(text.contains(layers.rows), "ARCHITECTURE.md does not contain:\n{}", layers.rows);

@@ -26,42 +26,59 @@ impl Cluster {
     /// a warning if an actor's thread is blocked for several seconds, provided that the actor has handled at
     /// least one message.
     ///
+    /// `docs/messages.md` states the five rules for remote actors. The next sections add their rare cases.
+    ///
     /// # Order
-    /// Messages from one sender on the ordered [`Lane`](crate::Lane) enter an actor's mailbox in the order of sending,
-    /// whatever their types. The exception is backpressure: while 64 messages or 4 MiB of one type are unfinished,
-    /// other types may overtake the further messages of that type. On the other lanes, the order holds within a type.
+    /// The order holds for each actor, whether it is served, exposed or registered, and also for messages to the local
+    /// node. Each handler function and each channel counts as a separate actor.
     ///
-    /// Other types may also overtake a type that the sender holds back, at the request of the receiver or
-    /// because too many requests await their responses. Without these exceptions, 64 pending `Acquire`
-    /// requests would block the `Release` that they wait for.
-    ///
-    /// The order also holds for registered actors, and for messages to the local node. Each handler function
-    /// and each channel counts as a separate actor. Releases up to 0.1.4 keep the order only within a type.
+    /// - A direct call can pass the messages that are still in a `Recipient`. The `Recipient`s of two addresses, or of
+    ///   an address and a peer, keep no order between them.
+    /// - A response can pass the one-way messages that its handler has sent to the caller.
+    /// - A request over [`Config::max_ordered_size`](crate::Config::max_ordered_size) has no order with the messages
+    ///   that are sent while it is in transit, or with the requests that are still in transit before it.
+    /// - Urgent and bulk types keep their order only within the type; see [`Lane`](crate::Lane). Casts and broadcasts
+    ///   have none.
     ///
     /// # Backpressure
-    /// The handler's queue holds 1,024 messages or 4 MiB. In addition, up to 64 messages or 4 MiB are passed
-    /// to the actor's mailbox, regardless of its capacity. A slow handler delays neither the node nor other
-    /// handlers.
+    /// A message is unfinished until the handler has returned its result, or until its deadline. The mailbox's capacity
+    /// does not apply to it. A slow handler does not delay the node, and shares only the following limits and the
+    /// [send queues](crate::Peer::send#queue-limits) with other actors.
     ///
-    /// When the queue is full, the node asks its peers to pause messages of this type, which then wait at the
-    /// sender. They fail with `Never(Busy)` if the handler finishes no message for
-    /// [`Config::link_window`](crate::Config::link_window). Datagrams cannot be paused, so they are dropped and counted as
-    /// `memberlist_dropped{reason="handler_busy"}`.
+    /// A handler is far behind at 1,024 one-way messages, at 16,384 messages in all, or at 4 MiB plus half of
+    /// [`Config::total_queue_bytes`](crate::Config::total_queue_bytes). What other handlers hold beyond their 4 MiB is
+    /// subtracted from that setting first. The node then asks its peers to pause this type until half has finished.
+    ///
+    /// - The paused messages fail with `Never(Busy)` if the handler finishes nothing for
+    ///   [`Config::link_window`](crate::Config::link_window), within a further 10 s. An expired request counts as
+    ///   finished, and a new connection restarts that time.
+    /// - Datagrams cannot be paused, so they are dropped and counted as `memberlist_dropped{reason="handler_busy"}`. So
+    ///   are the messages in transit beyond 65,536, or beyond 4.5 times `total_queue_bytes`.
+    /// - A caller has [`Config::peer_queue_depth`](crate::Config::peer_queue_depth) pending requests for each peer,
+    ///   plus a reserve for its less busy handlers.
+    /// - A `SyncArbiter` gets 64 messages of one type at a time, once it has returned a result. So does an actor whose
+    ///   first result comes from a thread without a runtime.
+    /// - While 64 responses wait behind 32 MiB of others, their actor gets no further messages. A caller that reads
+    ///   nothing for 1 s no longer counts, and gets errors instead of the responses beyond 160 MiB.
+    /// - If requests or responses keep exceeding the bandwidth, all of them time out until the load falls. Peers that
+    ///   share one IP address outside loopback can also time out if they send over 40 MiB simultaneously.
     ///
     /// # Overload
-    /// After a request has expired, requests that have waited for half of their time are skipped, until the handler is
-    /// idle or none has expired for one timeout. A request with a longer timeout than the expired request loses only
-    /// half of that shorter timeout. Skipped requests time out, and count as `memberlist_dropped{reason="expired"}`.
+    /// The receiver shortens a timeout by about 0.1 %, to allow for clock drift. Skipped requests time out, and count
+    /// as `memberlist_dropped{reason="expired"}`.
     ///
-    /// A request frees its place among the 64 at its deadline, even if its handler is still running. To limit the
-    /// running calls, for example to the size of a connection pool, use
-    /// [`concurrent_handler_fn`](crate::concurrent_handler_fn).
+    /// Functions, channels and actors that block their thread skip requests earlier under overload, so that the
+    /// remaining requests have enough time. After a request has expired in their backlog, they skip those that have
+    /// waited for half of their time, until the backlog is gone or none has expired for one timeout. A request with a
+    /// longer timeout than the expired request loses only half of that shorter timeout. A handler that needs over half
+    /// of the timeout answers almost nothing until the load falls.
     ///
     /// Expired requests stay in the mailbox of a stuck actor. After 65,536 of them or 256 MiB without any result, the
-    /// actor gets only one request per second or per timeout, until it returns a result.
+    /// actor gets only one request per second or per timeout, until it returns a result. That interval doubles with
+    /// each further 32 MiB.
     ///
     /// Responses are sent from the actor's thread. A handler that blocks that thread can therefore delay the responses to
-    /// the other requests in its mailbox. Once the node has seen that, it passes one message at a time.
+    /// the other requests in its mailbox. After its first burst, the node passes it one message at a time.
     ///
     /// # Replacing a handler
     /// Each message [`KIND`](PeerMessage::KIND) has one handler, whether registered by `serve`,
@@ -168,8 +185,8 @@ impl Cluster {
     /// Registers a handler for untyped bytes, like `NotifyMsg` in HashiCorp memberlist. Prefer
     /// [`serve`](Self::serve) with a typed message.
     ///
-    /// The handler's queue holds 1,024 messages or 4 MiB, and its mailbox 64 messages or 4 MiB. Further
-    /// messages are dropped and counted. If several handlers are registered, each receives every message.
+    /// The handler has the same [limits](Self::serve#backpressure) as any other. If several handlers are registered,
+    /// each receives every message.
     ///
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.

@@ -263,7 +263,7 @@ impl Peer {
     }
 
     /// Returns the maximum size, in bytes, of a message that is delivered in order within its [`Lane`](crate::Lane). A
-    /// larger message uses a separate connection, and later messages may overtake it.
+    /// larger message uses a separate connection, and later messages may overtake it if the handle is unlogged.
     ///
     /// The result is the smaller of this node's and the peer's
     /// [`Config::max_ordered_size`](crate::Config::max_ordered_size). Until the peer's setting is known, the

@@ -130,7 +130,8 @@ impl Cluster {
     /// travels in datagrams: the members form a ring, and each receiver relays the message to a segment of
     /// that ring. A larger message is sent to each member over its link. At most 256 large broadcasts,
     /// totalling [`Config::peer_queue_bytes`](crate::Config::peer_queue_bytes), may be in flight. Beyond
-    /// that, the returned [`BroadcastSent`] resolves to `Never(Busy)`.
+    /// that, the returned [`BroadcastSent`] resolves to `Never(Busy)`. A broadcast is in flight until every member has
+    /// it, so one unreachable member can use up that limit. A topic has no such limit.
     ///
     /// A node that knows no other member, not even a dead or left member, holds its broadcasts until it has a
     /// peer. It holds the newest broadcasts that fit into

@@ -123,8 +123,8 @@ impl<M: Message<Result: Send> + Send + 'static> fmt::Debug for Receiver<M> {
 
 /// Sends the response to one message from a [`channel`]. A responder can be used from any thread.
 ///
-/// The message remains in flight until the responder is used or dropped. The node pauses the delivery of
-/// messages while 64 messages are in flight. Events are delivered one at a time.
+/// The message counts as [unfinished](crate::Cluster::serve#backpressure) until the responder is used or dropped.
+/// Events are delivered one at a time.
 ///
 /// If the responder is dropped, the requesting peer receives
 /// [`AskError::HandlerGone`](crate::AskError::HandlerGone). If the result type is `()`, dropping the

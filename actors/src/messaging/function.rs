@@ -73,7 +73,7 @@ where
     let (sender, mut mailbox) = actix::dev::channel::channel::<MessageSlot<Work<M>>>(CAPACITY);
     let address = Addr::new(sender);
     // While this entry exists, the node sends the messages of peers to this mailbox in batches.
-    let entry = FunctionEntry::new(&address.clone().recipient::<Batch<M>>());
+    let entry = FunctionEntry::new(&address.clone().recipient::<Batch<M>>(), 1);
 
     spawn_handler(Box::pin(async move {
         let _entry = entry;
@@ -102,8 +102,8 @@ where
 /// Turns an async function into a [`Recipient`] that handles up to `limit` messages concurrently, in no
 /// particular order.
 ///
-/// Prefer this to [`handler_fn`] if the handler waits for a database or for other nodes. A node passes at
-/// most 64 messages at a time to a handler. A limit of 0 is treated as 1.
+/// Prefer this to [`handler_fn`] if the handler waits for a database or for other nodes. With the size of a
+/// connection pool as its limit, the handler also keeps answering under overload. A limit of 0 is treated as 1.
 ///
 /// # Panics
 /// Panics if called outside a tokio or actix runtime.
@@ -113,8 +113,12 @@ where
     F: AsyncFn(M) -> M::Result + FnOnce(M) -> Fut + Clone + Send + 'static,
     Fut: Future<Output = M::Result> + Send,
 {
+    let limit = limit.max(1);
     let (recipient, mut receiver) = channel();
+    let entry = FunctionEntry::new(&recipient, limit);
+
     spawn_handler(Box::pin(async move {
+        let _entry = entry;
         let mut calls = JoinSet::new();
         while let Some(pending) = poll_fn(|cx| poll_message(&mut receiver.mailbox, cx)).await {
             let handler = handler.clone();
@@ -127,7 +131,7 @@ where
 
             // Remove the finished calls, so that only running calls count towards the limit.
             while calls.try_join_next().is_some() {}
-            while calls.len() >= limit.max(1) {
+            while calls.len() >= limit {
                 calls.join_next().await;
             }
         }

@@ -20,6 +20,7 @@ pub(crate) mod outcome;
 pub(crate) mod own_broadcasts;
 pub(crate) mod peer;
 pub(crate) mod peer_link;
+pub(crate) mod recipients;
 pub(crate) mod relay;
 pub(crate) mod requests;
 pub(crate) mod send_queues;

@@ -7,10 +7,11 @@ use std::cell::RefCell;
 use std::pin::pin;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, fence};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Context, Poll, ready};
 
 use futures_util::task::AtomicWaker;
+use memberlist_protocol::internal::{SortedMap, lock};
 use tokio::task::coop::consume_budget;
 
 use crate::public_types::{Cause, NotSent};
@@ -22,6 +23,25 @@ thread_local! {
     static SPARE_CELLS: RefCell<Vec<Arc<OutcomeCell>>> = const { RefCell::new(Vec::new()) };
 }
 
+/// The first failure of one KIND whose `Sent` was dropped without reporting it.
+pub(crate) type UnseenFailure = Arc<Mutex<Option<NotSent>>>;
+
+/// The failures of one handle's `send_wait` that the application has not seen. A clone starts empty.
+#[derive(Debug, Default)]
+pub struct UnseenFailures(Mutex<SortedMap<&'static str, UnseenFailure>>);
+
+impl UnseenFailures {
+    pub(crate) fn of_kind(&self, kind: &'static str) -> UnseenFailure {
+        lock(&self.0).entry(kind).or_default().clone()
+    }
+}
+
+impl Clone for UnseenFailures {
+    fn clone(&self) -> Self {
+        Self::default()
+    }
+}
+
 /// The state that both ends of one message's channel share. Success and failure have separate fields, because only
 /// the flag can be reset for the next message.
 #[derive(Debug)]
@@ -29,6 +49,10 @@ struct OutcomeCell {
     is_delivered: AtomicBool,
     /// Set when the message fails. The value is `None` if the sender was dropped without reporting a reason.
     failure: OnceLock<Option<NotSent>>,
+    /// Whether the receiver has returned the failure.
+    is_failure_seen: AtomicBool,
+    /// Gets a failure that the receiver has not returned.
+    if_unseen: Option<UnseenFailure>,
     waker: AtomicWaker,
     /// Whether the sending node has stopped. This flag also ties the cell to that node.
     stopped: Arc<AtomicBool>,
@@ -40,6 +64,8 @@ impl OutcomeCell {
         Self {
             is_delivered: AtomicBool::new(false),
             failure: OnceLock::new(),
+            is_failure_seen: AtomicBool::new(false),
+            if_unseen: None,
             waker: AtomicWaker::new(),
             stopped: stopped.clone(),
         }
@@ -57,6 +83,18 @@ impl OutcomeCell {
     }
 }
 
+impl Drop for OutcomeCell {
+    /// The failure and the drop of the receiver can happen in any order, but this call follows both.
+    fn drop(&mut self) {
+        if let Some(unseen) = &self.if_unseen
+            && !self.is_failure_seen.load(Relaxed)
+            && let Some(Err(failure)) = self.read()
+        {
+            lock(unseen).get_or_insert(failure);
+        }
+    }
+}
+
 /// Returns the error to report when a message's reply channel was dropped inside this node. The error states
 /// that the delivery outcome is unknown.
 pub(crate) fn lost(stopped: &AtomicBool) -> NotSent {
@@ -66,11 +104,21 @@ pub(crate) fn lost(stopped: &AtomicBool) -> NotSent {
 
 /// Returns both ends for the outcome of one message. `stopped` tells whether the sending node has stopped.
 #[inline]
-pub(crate) fn channel(stopped: &Arc<AtomicBool>) -> (OutcomeSender, OutcomeReceiver) {
+pub(crate) fn channel(
+    stopped: &Arc<AtomicBool>,
+    if_unseen: Option<&UnseenFailure>,
+) -> (OutcomeSender, OutcomeReceiver) {
     let spare = SPARE_CELLS.try_with(|cells| cells.borrow_mut().pop()).ok().flatten();
     // Several nodes may send from this thread, and a cell serves only its own node.
     let reusable = spare.filter(|cell| Arc::ptr_eq(&cell.stopped, stopped));
-    let cell = reusable.unwrap_or_else(|| Arc::new(OutcomeCell::new(stopped)));
+    let mut cell = reusable.unwrap_or_else(|| Arc::new(OutcomeCell::new(stopped)));
+
+    // A spare cell has no other owner, and may still refer to the handle of its previous message.
+    if (if_unseen.is_some() || cell.if_unseen.is_some())
+        && let Some(cell) = Arc::get_mut(&mut cell)
+    {
+        cell.if_unseen = if_unseen.cloned();
+    }
     (OutcomeSender(Some(cell.clone())), OutcomeReceiver(Some(cell)))
 }
 
@@ -140,6 +188,13 @@ impl Drop for OutcomeSender {
 pub(crate) struct OutcomeReceiver(Option<Arc<OutcomeCell>>);
 
 impl OutcomeReceiver {
+    /// Records that the application has learned of the failure in another way.
+    pub(crate) fn mark_failure_as_seen(&self) {
+        if let Some(cell) = &self.0 {
+            cell.is_failure_seen.store(true, Relaxed);
+        }
+    }
+
     #[inline]
     pub(crate) fn poll(&self, cx: &mut Context<'_>) -> Poll<Result<(), NotSent>> {
         let Some(cell) = &self.0 else { return Poll::Pending };
@@ -147,6 +202,7 @@ impl OutcomeReceiver {
             // The outcomes of a whole burst may be ready. Yield when tokio's budget for this task is used up,
             // so that a connection on this thread still gets a turn.
             ready!(pin!(consume_budget()).poll(cx));
+            cell.is_failure_seen.store(outcome.is_err(), Relaxed);
             return Poll::Ready(outcome);
         }
 
@@ -155,6 +211,7 @@ impl OutcomeReceiver {
         let Some(outcome) = cell.read() else { return Poll::Pending };
         // The sender may have missed the waker, which must not stay in a spare cell.
         drop(cell.waker.take());
+        cell.is_failure_seen.store(outcome.is_err(), Relaxed);
         Poll::Ready(outcome)
     }
 }
@@ -176,6 +233,10 @@ mod tests {
     use super::*;
 
     const BUSY: NotSent = NotSent::Never(Cause::Busy);
+
+    fn channel(stopped: &Arc<AtomicBool>) -> (OutcomeSender, OutcomeReceiver) {
+        super::channel(stopped, None)
+    }
 
     fn poll(receiver: &OutcomeReceiver) -> Poll<Result<(), NotSent>> {
         receiver.poll(&mut Context::from_waker(Waker::noop()))
@@ -219,6 +280,35 @@ mod tests {
         assert_eq!(poll(&receiver), Poll::Ready(Err(NotSent::Unknown(Cause::Lost))));
         stopped.store(true, Relaxed);
         assert_eq!(poll(&receiver), Poll::Ready(Err(NotSent::Unknown(Cause::Stopped))));
+    }
+
+    #[test]
+    fn failure_is_kept_only_if_its_receiver_never_returns_it() {
+        let unseen = UnseenFailure::default();
+        let failed_receiver = || {
+            let (sender, receiver) = super::channel(&Arc::default(), Some(&unseen));
+            sender.send(Err(BUSY));
+            receiver
+        };
+
+        assert!(poll(&failed_receiver()).is_ready());
+        let receiver = failed_receiver();
+        assert_eq!(*lock(&unseen), None);
+        drop(receiver);
+        assert_eq!(*lock(&unseen), Some(BUSY));
+    }
+
+    #[test]
+    fn reused_cell_forgets_the_handle_of_its_previous_message() {
+        let stopped = Arc::default();
+        let unseen = UnseenFailure::default();
+        let (sender, _) = super::channel(&stopped, Some(&unseen));
+        sender.send(Ok(()));
+        assert_eq!(spare_cells(), 1);
+
+        let (sender, _) = channel(&stopped);
+        sender.send(Err(BUSY));
+        assert_eq!(*lock(&unseen), None);
     }
 
     #[test]

@@ -79,7 +79,7 @@ impl MessagingNode {
             find_type: Some(MessageType::find::<M>),
             bytes,
             report: DeliveryReport::Ask(Some(reply)),
-            paused_since: None,
+            position: 0,
             when_full,
         };
         link.send(&self.core, lane, request).map_err(|(error, _report)| error)?;

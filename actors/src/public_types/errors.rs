@@ -244,6 +244,14 @@ pub enum SendError {
     /// The node has stopped.
     #[error("the node has stopped")]
     Stopped,
+    /// The message of an earlier [`send_wait`](crate::Peer::send_wait) has failed, and its [`Sent`](crate::Sent) was
+    /// dropped. Contains the outcome of that earlier message.
+    #[error("an earlier message has failed: {0}")]
+    EarlierFailed(NotSent),
+    /// The [address](crate::Address) has arrived before the gossip about its node. Only
+    /// [`Remote::send`](crate::Remote::send) returns this error, because the other calls wait.
+    #[error("the address's node is not known yet; use send_wait, which waits for it")]
+    UnknownNode,
 }
 
 memberlist_protocol::debug_as_display!(SendError);
@@ -433,14 +441,15 @@ impl NotSent {
 #[non_exhaustive]
 pub enum Cause {
     /// A queue was full, the handler is stuck, or the peer is [leaving](crate::Cluster::leave).
-    #[error("a queue is full, or the peer is leaving")]
+    #[error("the peer is leaving, its handler is stuck, or a queue is full")]
     Busy,
-    /// The peer has no handler for this message type.
+    /// The peer has no handler for this message type, or the actor's [address](crate::Address) or registration has
+    /// ended.
     ///
     /// A handler that needs the sender's identity ([`Cluster::serve_from`](crate::Cluster::serve_from)) can
     /// also cause this error. That happens if the peer has not yet verified that the message's source address
     /// belongs to this node.
-    #[error("the peer has no handler for the message, or none that accepts it from this address")]
+    #[error("the actor's address has ended, or the peer has no handler that accepts the message")]
     NoHandler,
     /// The peer's handler uses an incompatible type, and cannot decode the message.
     ///

@@ -62,7 +62,7 @@ use crate::supervisor::catch;
 /// `#[peer_message(json)]`, or wrap the field in [`Json`].
 ///
 /// The same limit applies to `toml::Value`, and to `skip_serializing` without `skip_deserializing`. Values
-/// can be nested up to 128 levels deep.
+/// can be nested up to 128 levels deep, or 127 in JSON.
 ///
 /// For large binary fields, use [`Bytes`] with that crate's `serde` feature, or use `serde_bytes`. With
 /// either option, encoding 64 KiB takes less than 1 µs, compared with 76 µs for a `Vec<u8>`.

@@ -11,7 +11,6 @@ pub(crate) mod intake;
 pub(crate) mod last_contact;
 pub(crate) mod latest;
 pub(crate) mod logs;
-pub(crate) mod overload;
 pub(crate) mod refused_peers;
 pub(crate) mod restarts;
 pub(crate) mod rewritten_sources;

@@ -64,6 +64,12 @@ impl<M: PeerMessage<Result: Send>> Forwarder<M> for NameForwarder<M> {
                 return None;
             }
         };
+        if let Ok(peer) = service.peer()
+            && let Some(failure) = internal::failure_since(&peer, M::KIND, sent_at)
+        {
+            self.report_dropped("was not sent", &failure);
+            return None;
+        }
         self.latest = Some(service.clone());
 
         let time_left = self.timeout.saturating_sub(now() - sent_at);

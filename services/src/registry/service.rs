@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use actix_memberlist::internal::{self, UnseenFailures};
 use actix_memberlist::{AskError, Peer, PeerMessage, SendError, Sent};
 
 use super::availability::{self, Availability};
@@ -38,12 +39,13 @@ pub enum Choice {
 pub struct Service<M> {
     entry: Arc<Entry>,
     services: Arc<Inner>,
+    unseen_failures: UnseenFailures,
     _sends: PhantomData<fn(M)>,
 }
 
 impl<M> Clone for Service<M> {
     fn clone(&self) -> Self {
-        Self { entry: self.entry.clone(), services: self.services.clone(), _sends: PhantomData }
+        Self::new(&self.services, &self.entry)
     }
 }
 
@@ -71,11 +73,18 @@ impl Drop for InFlightGuard {
     }
 }
 
-impl<M: PeerMessage> Service<M> {
+impl<M> Service<M> {
     pub(crate) fn new(inner: &Arc<Inner>, entry: &Arc<Entry>) -> Self {
-        Self { entry: entry.clone(), services: inner.clone(), _sends: PhantomData }
+        Self {
+            entry: entry.clone(),
+            services: inner.clone(),
+            unseen_failures: UnseenFailures::default(),
+            _sends: PhantomData,
+        }
     }
+}
 
+impl<M: PeerMessage> Service<M> {
     /// Finds an actor that is registered under a name and handles messages `M`.
     pub(crate) fn find(inner: &Arc<Inner>, name: &str, choice: Choice) -> Result<Self, NotFound> {
         let state = inner.read();
@@ -187,9 +196,10 @@ impl<M: PeerMessage> Service<M> {
     /// queue to the actor's node. See [`Peer::send_wait`].
     ///
     /// # Errors
-    /// Returns any [`SendError`] except `Full`.
+    /// Returns any [`SendError`] except `Full`. Only this handle reports [`SendError::EarlierFailed`] for its messages,
+    /// so look up the name once, before a loop.
     pub async fn send_wait(&self, msg: &M) -> Result<Sent, SendError> {
-        self.peer()?.send_wait(msg).await
+        internal::send_wait(&self.peer()?, msg, &self.unseen_failures).await
     }
 
     /// Waits until the actor's registration ends, and returns the reason.

@@ -27,6 +27,9 @@ impl Services {
     ///   even if the successor has already released the name.
     /// - If no side had at least half of the members, the original holder wins.
     ///
+    /// The losing actor skips the messages of peers that it has not started. Its unfinished requests have an unknown
+    /// outcome.
+    ///
     /// A node needs several seconds to detect that it is isolated. Until then, the node counts all previously
     /// reachable members as being on its side of the partition.
     ///

@@ -8,8 +8,8 @@ use memberlist_tests::loopback::{WAIT_LIMIT, local, real, started};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc};
 
-/// The number of unfinished messages of one type at which other types may overtake that type.
-const WINDOW: usize = 64;
+/// The number of unfinished one-way messages at which other types can pass a type.
+const FAR_BEHIND: usize = 1024;
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
@@ -102,7 +102,7 @@ impl Pair {
 
     /// Sends bursts of alternating types. Two consecutive bursts together stay below the limit of each type.
     async fn assert_order(&mut self, put: impl Fn(Put), delete: impl Fn(Delete)) {
-        let sent: Vec<_> = (0..WINDOW - 2).collect();
+        let sent: Vec<_> = (0..FAR_BEHIND - 2).collect();
         for burst in 0..20 {
             for numbers in sent.chunks(2) {
                 put(Put(numbers[0]));
@@ -152,7 +152,7 @@ fn recipients_of_two_types_reach_an_actor_on_another_thread_in_order() {
 #[test]
 fn pending_requests_do_not_block_their_release_after_the_first_response() {
     real(async {
-        for count in [1, WINDOW, WINDOW + 1] {
+        for count in [1, 65, 2000] {
             let pair = Pair::start().await;
             let first = pair.peer.ask_wait(&Acquire, WAIT_LIMIT).await.unwrap();
             let mut pending = Vec::new();

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 /// Maximum encoded size on the ordered lane: 64 KiB, and 1 KiB for the encoding. Larger messages use the bulk lane.
 pub const MAX_ORDERED_BYTES: usize = 65 << 10;
 
-/// Maximum size of the unfinished messages of one type at an actor.
-pub const WINDOW_BYTES: usize = 4 << 20;
+/// The size of a handler's unfinished messages from which it can be paused.
+pub const GUARANTEED_BYTES: usize = 4 << 20;
 
 const NUMBER_BYTES: usize = size_of::<usize>();
 

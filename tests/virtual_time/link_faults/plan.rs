@@ -11,7 +11,7 @@ use rand::RngExt;
 use rand::seq::SliceRandom;
 
 use super::faults::Fault;
-use super::messages::{Kind, MAX_ORDERED_BYTES, WINDOW_BYTES};
+use super::messages::{GUARANTEED_BYTES, Kind, MAX_ORDERED_BYTES};
 
 /// The API through which a task reaches an actor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,7 +55,7 @@ pub enum Size {
     Medium,
     AroundOrderedLimit,
     Large,
-    AroundWindow,
+    AroundPause,
     Buffer(BufferSize),
 }
 
@@ -66,7 +66,7 @@ impl Size {
             Self::Medium => 300..60_000,
             Self::AroundOrderedLimit => MAX_ORDERED_BYTES - 10..MAX_ORDERED_BYTES + 3,
             Self::Large => 70_000..300_000,
-            Self::AroundWindow => WINDOW_BYTES - 200_000..WINDOW_BYTES + 800_000,
+            Self::AroundPause => GUARANTEED_BYTES - 200_000..GUARANTEED_BYTES + 800_000,
             Self::Buffer(size) => return size.draw_bytes(rng),
         };
         rng.random_range(range)
@@ -143,7 +143,7 @@ impl Plan {
         let routes =
             if rng.random() { &Route::ALL[..] } else { &[Route::Peer, Route::Peer, Route::PeerRecipient] };
         let mut sizes =
-            subset(rng, &[Size::Medium, Size::AroundOrderedLimit, Size::Large, Size::AroundWindow]);
+            subset(rng, &[Size::Medium, Size::AroundOrderedLimit, Size::Large, Size::AroundPause]);
         sizes.truncate(rng.random_range(0..4));
         sizes.push(Size::Small);
 
@@ -209,7 +209,7 @@ impl Plan {
             kinds = vec![Kind::Command(0), Kind::Command(1)];
         }
 
-        // The bursts straddle the limits of a type: 64 messages in flight, and 1,024 more in the queue.
+        // The bursts straddle the limits of a type: 64 messages in a batch, and 1,024 unfinished messages.
         let (total, interval) = match rng.random_range(0..40) {
             0 if !route.is_recipient() => {
                 kinds.truncate(1);

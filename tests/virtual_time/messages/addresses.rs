@@ -133,7 +133,7 @@ fn calls_wait_three_seconds_for_an_unknown_node() {
             let remote = world.nodes[1].resolve(&exposed.address());
 
             let start = Instant::now();
-            assert_eq!(remote.send(&Item(0)).err(), Some(SendError::Gone));
+            assert_eq!(remote.send(&Item(0)).err(), Some(SendError::UnknownNode));
             assert_eq!((remote.ask(&Item(0), secs(1)).await, start.elapsed().as_secs()), (Err(GONE), 1));
 
             remote.recipient().unwrap().do_send(Item(0));
@@ -151,6 +151,20 @@ fn calls_wait_three_seconds_for_an_unknown_node() {
 }
 
 #[test]
+fn send_reports_an_unknown_node_only_while_that_node_may_still_appear() {
+    paused(async {
+        let mut world = World::new(1, Config::lan());
+        world.start(2).await;
+        let exposed = world.nodes[0].expose(record::<Item>().1.recipient()).unwrap();
+        let remote = world.nodes[1].resolve(&exposed.address());
+
+        let error = after(ms(2900), async { remote.send(&Item(0)).unwrap_err() }).await;
+        assert!(error.to_string().contains("not known yet; use send_wait"), "{error}");
+        assert_eq!(after(ms(200), async { remote.send(&Item(0)).err() }).await, Some(SendError::Gone));
+    });
+}
+
+#[test]
 fn recipient_delivers_a_burst_in_order_and_reports_later_losses() {
     with_workers(async |world, log| {
         let (items, recorder) = record_slowly::<Item>(ms(1));
@@ -165,11 +179,11 @@ fn recipient_delivers_a_burst_in_order_and_reports_later_losses() {
         drop(exposed);
         remote.recipient().unwrap().do_send(Item(0));
         sleep(secs(1)).await;
-        assert_eq!(log.with("message was not delivered").len(), 1);
+        assert_eq!(log.with("address or registration has ended").len(), 1);
 
         let malformed = world.nodes[1].resolve(&from_text("")).recipient().unwrap();
         assert!(malformed.send(Item(0)).await.is_err());
-        assert_eq!(log.with("remote Recipient was lost").len(), 1);
+        assert_eq!(log.with("remote Recipient was lost").len(), 2);
         assert_eq!(world.nodes[1].metrics().dropped["undelivered"], 2);
     });
 }

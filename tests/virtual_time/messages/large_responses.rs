@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use memberlist_tests::faults::stall_for;
 use memberlist_tests::{addr, ms, secs};
+use tokio::time::sleep;
 
 use super::work::{TIMEOUT, Work, Worker, after, with_workers};
 
@@ -96,4 +97,20 @@ fn waiting_responses_are_dropped_at_their_deadline_or_when_their_caller_is_gone(
             assert_eq!([after(dropped_after - secs(1), lost()).await, after(secs(2), lost()).await], [0, 9]);
         });
     }
+}
+
+#[test]
+fn responses_that_were_ready_before_their_caller_froze_are_limited_too() {
+    with_workers(async |world, _| {
+        let peer = world.peer(1, 0);
+        let work = Work { duration: ms(100), ..Work::returning(MIB) };
+        for _ in 0..300 {
+            drop(peer.ask_wait(&work, TIMEOUT).await.unwrap());
+        }
+        sleep(ms(50)).await;
+        stall_for(world.network.clone(), addr(0), addr(1), secs(5));
+
+        let lost = async || world.nodes[0].metrics().dropped["answer_lost"];
+        assert_eq!([after(ms(900), lost()).await, after(ms(300), lost()).await], [0, 300 - 159]);
+    });
 }

@@ -22,6 +22,8 @@ mod bulk_transfers;
 #[cfg(feature = "full")]
 mod changed_types;
 #[cfg(feature = "full")]
+mod concurrency;
+#[cfg(feature = "full")]
 mod datagrams;
 #[cfg(feature = "full")]
 mod deadlines;
@@ -31,6 +33,8 @@ mod deadlines_after_pause;
 mod delivery_results;
 #[cfg(feature = "full")]
 mod dropped_handlers;
+#[cfg(feature = "full")]
+mod earlier_failures;
 #[cfg(feature = "full")]
 mod endless_timeouts;
 #[cfg(feature = "full")]
@@ -47,6 +51,8 @@ mod large_responses;
 mod listener;
 #[cfg(feature = "full")]
 mod message_types;
+#[cfg(feature = "full")]
+mod mixed_sizes;
 #[cfg(feature = "full")]
 mod numbered_handlers;
 #[cfg(feature = "full")]

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
-/// The number of messages of one type that an actor gets before it has finished any of them.
-const WINDOW: usize = 64;
+/// The number of unfinished one-way messages at which other types can pass a type.
+const FAR_BEHIND: usize = 1024;
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
@@ -105,7 +105,7 @@ async fn register(nodes: &[Cluster]) -> (Services, Records<usize>) {
     (caller, handled)
 }
 
-/// Sends a burst that is much longer than the window, and asserts that it is handled in order.
+/// Sends a burst of two types, and asserts that it is handled in order.
 async fn assert_order(handled: &Records<usize>, put: impl Fn(Put), delete: impl Fn(Delete)) {
     for number in 0..900 {
         if number % 3 == 1 { delete(Delete(number)) } else { put(Put(number)) }
@@ -210,20 +210,48 @@ fn pending_requests_that_fill_the_link_do_not_block_another_recipient() {
 }
 
 #[test]
-fn type_is_overtaken_only_beyond_its_window() {
-    // The last count also pauses the type, and fills its send queue.
-    for acquires in [WINDOW, WINDOW + 1, 8000] {
+fn request_follows_the_earlier_messages_unless_their_handler_is_far_behind() {
+    for acquires in [FAR_BEHIND, FAR_BEHIND + 1] {
         with_cluster(6, Config::lan(), 2, async |world| {
-            let (services, handled) = register(&world.nodes).await;
-            let to_acquire = services.recipient("store", secs(5)).unwrap();
-            let to_release = services.recipient("store", secs(5)).unwrap();
+            let handled = serve(&world.nodes[1]);
+            let peer = world.peer(0, 1);
+            // The last message follows after any pause has arrived.
+            for number in 0..acquires - 1 {
+                peer.send(&Acquire(number)).unwrap();
+            }
+            sleep(secs(1)).await;
+            peer.send(&Acquire(acquires - 1)).unwrap();
 
-            (0..acquires).for_each(|number| to_acquire.do_send(Acquire(number)));
-            to_release.do_send(Release(acquires));
+            peer.ask(&Release(acquires), secs(1)).await.unwrap();
+            assert_eq!(handled.take()[FAR_BEHIND], acquires);
+        });
+    }
+}
+
+#[test]
+fn recipient_that_waits_for_its_handler_does_not_block_the_recipient_of_another_type() {
+    for is_named in [false, true] {
+        with_cluster(6, Config::lan(), 2, async |world| {
+            let peer = world.peer(0, 1);
+            let (to_acquire, to_release, handled) = if is_named {
+                let (services, handled) = register(&world.nodes).await;
+                (services.recipient("store", secs(5)), services.recipient("store", secs(5)), handled)
+            } else {
+                (peer.recipient(), peer.recipient(), serve(&world.nodes[1]))
+            };
+
+            let to_acquire = to_acquire.unwrap();
+            for number in 0..8000 {
+                to_acquire.do_send(Acquire(number));
+            }
+            to_release.unwrap().do_send(Release(8000));
             sleep(secs(1)).await;
 
-            let expected = (0..WINDOW).chain([acquires]).chain(WINDOW..acquires);
-            assert_eq!(handled.take(), Vec::from_iter(expected));
+            let mut handled = handled.take();
+            let position = handled.iter().position(|number| *number == 8000).expect("the release arrives");
+            handled.remove(position);
+            assert!(position >= FAR_BEHIND, "{position}");
+            assert_eq!(handled, Vec::from_iter(0..8000));
         });
     }
 }
@@ -234,7 +262,7 @@ fn pending_requests_do_not_block_the_message_that_releases_them() {
         serve(&world.nodes[1]);
         let peer = world.peer(0, 1);
         let mut responses = Vec::new();
-        for number in 0..2 * WINDOW {
+        for number in 0..2 * FAR_BEHIND {
             responses.push(peer.ask_wait(&Acquire(number), secs(1)).await.unwrap());
         }
 
@@ -253,13 +281,13 @@ fn end_of_one_subscription_leaves_the_other_handlers_of_its_actor() {
         let peer = world.peer(0, 1);
         let acquires = node.serve::<Acquire>(store.clone().recipient()).unwrap();
         node.serve::<Put>(store.clone().recipient()).unwrap().detach();
-        for number in 0..WINDOW + 5 {
+        for number in 0..100 {
             peer.send(&Acquire(number)).unwrap().await.unwrap();
         }
 
         drop(acquires);
         node.serve::<Delete>(store.recipient()).unwrap().detach();
-        assert_eq!(handled.take().len(), WINDOW);
+        assert_eq!(handled.take().len(), 100);
         assert_order_to(&peer, &handled).await;
         assert_eq!(node.metrics().dropped["handler_gone"], 0);
     });

@@ -53,7 +53,7 @@ fn handler_answers_every_request_as_soon_as_a_stall_has_ended() {
 
 #[test]
 fn concurrent_handler_answers_most_of_its_capacity_wherever_the_backlog_waits() {
-    // The backlog waits in the handler's queue, in its mailbox, and at the sender.
+    // The backlog waits in the handler's queue and in its mailbox, and its size can exceed the guaranteed 4 MiB.
     for (concurrency, size) in [(64, 0), (8, 0), (64, 60_000), (4, 1_000_000)] {
         with_workers(async |world, _| {
             world.nodes[0].serve(concurrent_handler_fn(concurrency, Work::run)).unwrap().detach();
@@ -92,16 +92,45 @@ fn impatient_caller_does_not_cost_a_patient_caller_its_requests() {
 }
 
 #[test]
-fn window_that_stays_full_is_logged() {
+fn slow_request_does_not_cost_a_later_burst_its_time() {
+    with_workers(async |world, _| {
+        world.nodes[0].serve(concurrent_handler_fn(16, Work::run)).unwrap().detach();
+        let peer = world.peer(1, 0);
+        let _slow = peer.ask_wait(&Work::taking(ms(5500)), secs(5)).await.unwrap();
+        sleep(ms(3500)).await;
+
+        let work = Work::taking(ms(100));
+        let results = join_all((0..600).map(|_| peer.ask(&work, secs(5)))).await;
+        assert_eq!(results.iter().flatten().count(), 600);
+    });
+}
+
+#[test]
+fn overload_ends_as_soon_as_a_concurrent_function_has_a_free_place() {
+    with_workers(async |world, _| {
+        world.nodes[0].serve(concurrent_handler_fn(16, Work::run)).unwrap().detach();
+        let peer = world.peer(1, 0);
+        let _running = peer.ask_wait(&Work::taking(secs(30)), TIMEOUT).await.unwrap();
+
+        let work = Work::taking(ms(100));
+        let burst = async |count| join_all((0..count).map(|_| peer.ask(&work, secs(5)))).await;
+        assert!(burst(1000).await.iter().any(Result::is_err));
+        sleep(ms(200)).await;
+        assert_eq!(burst(600).await.iter().flatten().count(), 600);
+    });
+}
+
+#[test]
+fn handler_that_is_far_behind_and_finishes_nothing_is_logged() {
     for (count, duration, warnings) in
-        [(65, FOREVER, 1), (64, FOREVER, 0), (500, ms(4900), 0), (65, ms(5100), 1)]
+        [(1024, FOREVER, 1), (1023, FOREVER, 0), (1024, ms(4900), 0), (1024, ms(5600), 1)]
     {
         with_workers(async |world, log| {
             for _ in 0..count {
                 world.peer(1, 0).send(&Work::taking(duration)).unwrap();
             }
             sleep(secs(30)).await;
-            assert_eq!(log.with("at most 64 messages").len(), warnings, "{count} of {duration:?}");
+            assert_eq!(log.with("finished none of its messages").len(), warnings, "{count} of {duration:?}");
         });
     }
 }

@@ -220,7 +220,7 @@ fn peer_can_be_used_as_an_actix_recipient() {
         let dead = |w: &World| w.nodes[0].peers().is_empty();
         world.wait_until(secs(60), dead).await.expect("the peer is declared dead");
         let before = world.nodes[0].metrics().dropped["undelivered"];
-        remote.send(Alarm(1)).await.expect("the recipient accepts the message");
+        assert_eq!(remote.send(Alarm(1)).await, Err(actix::MailboxError::Closed));
         assert_eq!(world.nodes[0].metrics().dropped["undelivered"], before + 1);
     });
 }

@@ -5,8 +5,9 @@ use std::time::Duration;
 use actix::Recipient;
 use actix_memberlist::Exposed;
 use actix_memberlist_services::Services;
+use memberlist_tests::faults::{set_round_trip, stall_for};
 use memberlist_tests::recorder::{Records, record_slowly};
-use memberlist_tests::{World, ms, secs};
+use memberlist_tests::{World, addr, ms, secs};
 use tokio::time::{Instant, sleep};
 
 use super::work::{FOREVER, Item, TIMEOUT, with_workers};
@@ -37,30 +38,51 @@ fn undelivered(world: &World) -> u64 {
     world.nodes[1].metrics().dropped.get("undelivered").copied().unwrap_or_default()
 }
 
+/// Starts an actor on node 0, and returns its `Recipient` on node 1: through a peer, an address or a name.
+async fn start_actor(world: &World, route: usize, delay: Duration) -> Session {
+    let [owner, sender, ..] = &world.nodes[..] else { unreachable!() };
+    let (items, actor) = record_slowly::<Item>(delay);
+    owner.serve(actor.clone().recipient()).unwrap().detach();
+    let exposed = owner.expose(actor.clone().recipient()).unwrap();
+    Services::start(owner).await.unwrap().register("items", actor).unwrap().detach();
+    let services = Services::start(sender).await.unwrap();
+    sleep(secs(5)).await;
+
+    let recipient = match route {
+        0 => world.peer(1, 0).recipient(),
+        1 => sender.resolve(&exposed.address()).recipient(),
+        _ => services.recipient("items", TIMEOUT),
+    };
+    Session { items, recipient: recipient.unwrap(), _exposed: exposed }
+}
+
+#[test]
+fn every_kind_of_recipient_delivers_a_long_burst_to_a_slow_actor() {
+    for route in 0..3 {
+        with_workers(async |world, _| {
+            let session = start_actor(world, route, ms(10)).await;
+            send(&session.recipient, 10_000);
+            sleep(secs(1)).await;
+            assert!((0..2).any(|_| session.recipient.try_send(Item(10_000)).is_err()), "route {route}");
+
+            sleep(secs(120)).await;
+            assert!(session.items.borrow().iter().map(|item| item.0).eq(0..=10_000), "route {route}");
+        });
+    }
+}
+
 #[test]
 fn leave_delivers_the_backlog_of_every_kind_of_recipient() {
-    for (route, count) in [(0, 3000), (1, 10_000), (2, 10_000)] {
+    for route in 0..3 {
         with_workers(async |world, _| {
-            let [owner, sender, ..] = &world.nodes[..] else { unreachable!() };
-            let (items, actor) = record_slowly::<Item>(ms(1));
-            let _serving = owner.serve(actor.clone().recipient()).unwrap();
-            let exposed = owner.expose(actor.clone().recipient()).unwrap();
-            let _registration = Services::start(owner).await.unwrap().register("items", actor).unwrap();
-            let services = Services::start(sender).await.unwrap();
-            sleep(secs(5)).await;
-
-            let recipients = [
-                world.peer(1, 0).recipient(),
-                sender.resolve(&exposed.address()).recipient(),
-                services.recipient("items", TIMEOUT),
-            ];
-            send(recipients[route].as_ref().unwrap(), count);
+            let session = start_actor(world, route, ms(1)).await;
+            send(&session.recipient, 10_000);
             let start = Instant::now();
-            let report = sender.leave(TIMEOUT).await.unwrap();
+            let report = world.nodes[1].leave(TIMEOUT).await.unwrap();
             assert!(start.elapsed() < TIMEOUT / 2, "the leave should end with the backlog");
 
             sleep(secs(20)).await;
-            assert_eq!((items.borrow().len(), report.discarded), (count, 0), "route {route}");
+            assert_eq!((session.items.borrow().len(), report.discarded), (10_000, 0), "route {route}");
         });
     }
 }
@@ -81,15 +103,74 @@ fn leave_reports_the_backlog_that_it_abandons() {
 
 #[test]
 fn backlog_for_a_stuck_actor_is_dropped_after_the_link_window() {
+    for route in 0..3 {
+        with_workers(async |world, _| {
+            let session = start_actor(world, route, FOREVER).await;
+            // The third node has refused the messages of the registry.
+            let undelivered_before = undelivered(world);
+            send(&session.recipient, 50_000);
+            sleep(secs(29)).await;
+            assert_eq!(undelivered(world), undelivered_before);
+
+            // The link checks for stuck handlers every 5 s. The rest is in the actor's mailbox.
+            sleep(secs(7)).await;
+            assert!(undelivered(world) > 45_000, "route {route}: {}", undelivered(world));
+        });
+    }
+}
+
+#[test]
+fn backlog_for_a_member_without_a_connection_is_dropped_after_the_link_window() {
     with_workers(async |world, _| {
-        let session = Session::start(world, FOREVER);
+        let session = Session::start(world, ms(1));
+        stall_for(world.network.clone(), addr(1), addr(0), secs(45));
         send(&session.recipient, 50_000);
         sleep(secs(29)).await;
         assert_eq!(undelivered(world), 0);
 
-        // The rest is in the queues of the two nodes.
-        sleep(secs(2)).await;
-        assert!(undelivered(world) > 40_000, "{}", undelivered(world));
+        // The message that was waiting for capacity gets its own `link_window`.
+        sleep(secs(15)).await;
+        assert_eq!(undelivered(world), 49_999);
+
+        send(&session.recipient, 10_000);
+        sleep(secs(40)).await;
+        assert_eq!(session.items.borrow().len(), 10_001);
+    });
+}
+
+#[test]
+fn steady_feed_to_stuck_actors_does_not_delay_a_healthy_address() {
+    with_workers(async |world, _| {
+        let stuck: Vec<_> = (0..20).map(|_| Session::start(world, FOREVER)).collect();
+        let healthy = Session::start(world, Duration::ZERO);
+
+        for _ in 0..400 {
+            for session in &stuck {
+                send(&session.recipient, 10);
+            }
+            send(&healthy.recipient, 10);
+            sleep(ms(10)).await;
+        }
+        sleep(ms(100)).await;
+        assert_eq!(healthy.items.borrow().len(), 4000);
+    });
+}
+
+#[test]
+fn burst_to_many_healthy_addresses_does_not_limit_a_quiet_address_to_one_message_per_round_trip() {
+    with_workers(async |world, _| {
+        set_round_trip(&world.network, addr(0), Some(ms(100)));
+        let busy: Vec<_> = (0..100).map(|_| Session::start(world, Duration::ZERO)).collect();
+        let quiet = Session::start(world, Duration::ZERO);
+        for session in &busy {
+            send(&session.recipient, 1000);
+        }
+        sleep(secs(1)).await;
+
+        send(&quiet.recipient, 8);
+        sleep(ms(250)).await;
+        assert_eq!(quiet.items.borrow().len(), 8);
+        assert!(busy.iter().any(|session| session.items.borrow().len() < 1000), "the burst should last");
     });
 }
 

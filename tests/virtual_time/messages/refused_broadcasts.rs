@@ -112,3 +112,19 @@ fn refused_broadcast_reports_the_reason_and_reaches_other_members() {
         Log::of(|log| broadcast(log, number));
     }
 }
+
+#[test]
+fn broadcast_that_an_unreachable_member_crowds_out_is_logged() {
+    Log::of(async |log| {
+        let world = World::cluster(1, Config::lan(), 3).await;
+        world.network.unplug(memberlist_tests::addr(2));
+        let blob = Blob(vec![0; 2000].into());
+        let mut outcomes = Vec::new();
+        for refusals in [0; 256].into_iter().chain([1]) {
+            outcomes.push(world.nodes[0].broadcast(&blob).unwrap());
+            sleep(ms(1)).await;
+            assert_eq!(log.with("large broadcast refused").len(), refusals);
+        }
+        assert_eq!(outcomes.pop().unwrap().await, Err(NotSent::Never(Cause::Busy)));
+    });
+}

@@ -10,11 +10,11 @@ use memberlist_tests::recorder::record_slowly;
 use memberlist_tests::{ms, secs};
 use tokio::time::{Instant, sleep};
 
-use super::work::{FOREVER, Item, TIMEOUT, Work, with_workers};
+use super::work::{FOREVER, Item, TIMEOUT, Work, after, with_workers};
 
 const STUCK: NotSent = NotSent::Never(Cause::Busy);
 
-/// Returns a message of which four fill a handler's queue.
+/// Returns a message of which 36 fill a handler.
 fn large(duration: Duration) -> Work {
     Work { payload: vec![0; 1 << 20].into(), ..Work::taking(duration) }
 }
@@ -49,7 +49,7 @@ fn handler_is_stuck_if_it_finishes_nothing_for_the_link_window() {
             with_workers(async |world, log| {
                 world.nodes[0].serve(handler_fn(Work::run)).unwrap().detach();
                 let peer = if is_local { world.nodes[0].loopback() } else { world.peer(1, 0) };
-                assert_eq!(backfill(&peer, 20, &large(duration)).await, result, "local: {is_local}");
+                assert_eq!(backfill(&peer, 60, &large(duration)).await, result, "local: {is_local}");
                 assert_eq!(log.with("link_window").len(), usize::from(result.is_err()));
             });
         }
@@ -70,7 +70,8 @@ fn stuck_handler_fails_messages_and_requests_while_its_actor_answers_another_typ
 
         let start = Instant::now();
         let work = large(FOREVER);
-        let results = tokio::join!(biased; backfill(&peer, 12, &work), peer.ask(&work, TIMEOUT));
+        let results =
+            tokio::join!(biased; backfill(&peer, 45, &work), after(secs(10), peer.ask(&work, TIMEOUT)));
         assert_eq!(results, (Err(STUCK), Err(AskError::NotSent(STUCK))));
         assert!((secs(30)..secs(40)).contains(&start.elapsed()), "{:?}", start.elapsed());
         healthy.await.unwrap();
@@ -109,6 +110,6 @@ fn handler_is_not_stuck_while_its_actor_works_on_earlier_messages_of_another_typ
 
         let peer = world.peer(1, 0);
         assert_eq!(backfill(&peer, 200, &Item(0)).await, Ok(()));
-        assert_eq!(backfill(&peer, 12, &large(Duration::ZERO)).await, Ok(()));
+        assert_eq!(backfill(&peer, 45, &large(Duration::ZERO)).await, Ok(()));
     });
 }

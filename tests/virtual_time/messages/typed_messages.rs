@@ -222,9 +222,8 @@ fn slow_handler_loses_only_its_own_excess_messages() {
         let (busy, done) = (dropped(&world.nodes[1], "handler_busy"), slow.borrow().sets.len() as u64);
         assert!(done < 10, "the handler is slow");
         assert_eq!(refused, busy, "every refusal is reported to the sender");
-        // The queue holds 1,024 messages and the mailbox 64. The last handled message may free its place too
-        // late.
-        assert!((0..=1).contains(&(busy + 1024 + 64 + done - 2000)), "{busy} refused, {done} done");
+        // A handler holds 1,024 unfinished messages. The last handled message may free its place too late.
+        assert!((0..=1).contains(&(busy + 1024 + done - 2000)), "{busy} refused, {done} done");
         for node in &world.nodes {
             assert_eq!((node.view().alive_count(), node.health()), (3, 0));
             assert_eq!(node.metrics().messages_received["suspect"], 0);

@@ -54,7 +54,7 @@ fn recipient_of_a_peer_logs_lost_messages_with_kind_peer_and_reason() {
     /// The fault to inject, the message, and the expected log text.
     type Case = (fn(&World), fn() -> Job, &'static str);
     let cases: [Case; 3] = [
-        (|_| {}, || job(1), "not sent: the peer has no handler for the message"),
+        (|_| {}, || job(1), "the peer has no handler that accepts the message"),
         (|_| {}, large, "(max 1048576)"),
         (|world| world.network.unplug(addr(1)), || job(1), "the peer is dead"),
     ];

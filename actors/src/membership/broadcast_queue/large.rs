@@ -14,7 +14,7 @@ use crate::messaging::send_queues::delivery::{BroadcastFanout, DeliveryReport};
 use crate::messaging::send_queues::{MessageKind, OutboundMessage, losses};
 use crate::metrics::DropReason;
 use crate::public_types::{Cause, NotSent};
-use crate::runtime::{Reply, now};
+use crate::runtime::{LogLine, Reply, log, now};
 
 /// Maximum number of large broadcasts in flight.
 const MAX_LARGE_BROADCASTS: usize = 256;
@@ -69,6 +69,9 @@ impl BroadcastQueue {
         let in_flight = self.large_in_flight();
         if !has_room(&in_flight, len, node.core.config.peer_queue_bytes) {
             node.core.counters.count_drop(DropReason::NoRoom);
+            let warning = "large broadcast refused: earlier ones still wait for a slow or unreachable member (max 256 \
+                or peer_queue_bytes); use a topic instead";
+            log!(node.core, LogLine::LargeBroadcastRefused, warn, in_flight = in_flight.len(), "{warning}");
             let _ = reply.send(Err(NotSent::Never(Cause::Busy)));
             return;
         }

@@ -2,9 +2,9 @@
 //! neither the registry nor its own wire version.
 
 mod exposed;
-mod recipient;
 mod remote;
 pub(crate) mod watch;
 
 pub use self::exposed::Exposed;
 pub use self::remote::Remote;
+pub(crate) use self::remote::UNKNOWN_NODE_TIMEOUT;

@@ -16,7 +16,7 @@ use crate::public_types::{AskError, SendError};
 use crate::runtime::{after, now};
 
 /// The time for which calls wait for an unknown node. An address can arrive before the gossip about its node.
-const UNKNOWN_NODE_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const UNKNOWN_NODE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns whether `id` has this node's name, or is in the member list. If the list only has another instance with the
 /// same name, `id` is still unknown, because either instance may be the newer one.
@@ -33,7 +33,7 @@ fn is_known(view: &View, id: &NodeId) -> bool {
 /// If this node does not know the actor's node yet, all calls except [`send`](Self::send) wait for that node, until
 /// 3 s after `resolve`.
 pub struct Remote<M> {
-    pub(super) peer: Peer,
+    pub(crate) peer: Peer,
     /// The time until which calls wait for the actor's node. Set if that node was unknown when the address was resolved.
     waits_until: Option<Instant>,
     message: PhantomData<fn(M)>,
@@ -52,6 +52,11 @@ impl<M: PeerMessage> Remote<M> {
         }
     }
 
+    /// Returns the handle for the handler to which `peer` sends.
+    pub(crate) fn of_member(peer: Peer) -> Self {
+        Self { peer, waits_until: None, message: PhantomData }
+    }
+
     /// Sends a request, and waits for the response until `timeout` expires.
     ///
     /// # Errors
@@ -64,9 +69,12 @@ impl<M: PeerMessage> Remote<M> {
     /// Queues a one-way message. This method never waits.
     ///
     /// # Errors
-    /// Returns the same errors as [`Peer::send`].
+    /// Returns the same errors as [`Peer::send`], or [`SendError::UnknownNode`] if the other calls would wait.
     pub fn send(&self, message: &M) -> Result<Sent, SendError> {
-        self.peer.send(message)
+        match self.peer.send(message) {
+            Err(SendError::Gone) if self.may_appear() => Err(SendError::UnknownNode),
+            result => result,
+        }
     }
 
     /// Queues a one-way message, and waits for capacity if the queue is full.
@@ -95,8 +103,14 @@ impl<M: PeerMessage> Remote<M> {
         }
     }
 
+    /// Returns whether the actor's node is unknown, and the gossip about it may still arrive.
+    fn may_appear(&self) -> bool {
+        let is_waiting = self.waits_until.is_some_and(|waits_until| now() < waits_until);
+        is_waiting && !is_known(&self.peer.node.core.view.borrow(), self.peer.id())
+    }
+
     /// Waits for at most `timeout` until the actor's node is known. Returns the time that has passed.
-    async fn wait_for_node(&self, timeout: Duration) -> Duration {
+    pub(crate) async fn wait_for_node(&self, timeout: Duration) -> Duration {
         let Some(waits_until) = self.waits_until else { return Duration::ZERO };
         if now() >= waits_until {
             return Duration::ZERO;

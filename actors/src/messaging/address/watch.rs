@@ -157,6 +157,6 @@ fn next_batch(peer: &Peer, last_polled: &mut u64) -> Option<Vec<u64>> {
 /// Sends one poll. Unlike `Peer::ask`, this does not report a full queue as a loss, because the poll is repeated.
 async fn find_ended(peer: &Peer, numbers: Vec<u64>) -> Result<Vec<u64>, AskError> {
     let deadline = after(POLL_TIMEOUT).into();
-    let response = peer.begin_ask(&FindEnded(numbers), deadline)?;
+    let response = peer.begin_ask(&FindEnded(numbers), deadline).map_err(AskError::Send)?;
     peer.node.response::<FindEnded>(response, deadline).await
 }

@@ -17,18 +17,32 @@ use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::link::FlowControl;
 use memberlist_protocol::wire::message::MAX_KIND;
 
-use crate::messaging::handlers::HandlerTable;
 use crate::runtime::inbox::keep_waker;
 use crate::runtime::now;
 
 /// The interval at which a pause is repeated. It is half of the shortest `link_window`.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The time after which a paused handler without progress is logged.
+const STUCK_THRESHOLD: Duration = Duration::from_secs(5);
+
 /// The delay before the first repetition of a resume. Each further delay is twice as long.
 const FIRST_REPEAT_DELAY: Duration = Duration::from_millis(10);
 
 /// The repetitions end at this delay, because a peer gives up a bulk connection that is silent for so long.
 const MAX_REPEAT_DELAY: Duration = Duration::from_secs(60);
+
+/// The handlers, as their pauses see them. Each method wakes `waker` when the senders may be able to resume.
+pub(crate) trait PausedHandlers {
+    /// Returns whether each handler of `name` is at most half full, and its gate, if it has one, is open.
+    fn poll_may_resume(&self, name: HandlerName<'static>, waker: &Waker) -> bool;
+
+    /// Returns a number that changes while the handlers that keep the senders of `name` paused make progress.
+    fn progress(&self, name: HandlerName<'static>, waker: &Waker) -> u64;
+
+    /// Logs that those handlers have made no progress for [`STUCK_THRESHOLD`].
+    fn warn_of_stuck(&self, name: HandlerName<'static>, waker: &Waker);
+}
 
 /// The message kinds that one peer must stop sending until the local handlers have caught up.
 #[derive(Default)]
@@ -48,12 +62,14 @@ struct Pause {
     /// The handler's progress at the last check.
     progress: u64,
     next_check: Instant,
+    /// The time of the latest check that has found progress, or of the start of the pause.
+    progressed_at: Instant,
 }
 
 impl Pause {
     /// Checks the handler's progress if a check is due. Returns whether the handler has made progress since the
     /// previous check.
-    fn check_progress(&mut self, handlers: &HandlerTable, waker: &Waker) -> bool {
+    fn check_progress(&mut self, handlers: &dyn PausedHandlers, waker: &Waker) -> bool {
         let now = now();
         if now < self.next_check {
             return false;
@@ -62,7 +78,14 @@ impl Pause {
 
         let previous_progress = self.progress;
         self.progress = handlers.progress(self.kind, waker);
-        self.progress != previous_progress
+        let has_progressed = self.progress != previous_progress;
+
+        if has_progressed {
+            self.progressed_at = now;
+        } else if now >= self.progressed_at + STUCK_THRESHOLD {
+            handlers.warn_of_stuck(self.kind, waker);
+        }
+        has_progressed
     }
 }
 
@@ -75,8 +98,7 @@ struct RepeatedResume {
 }
 
 impl PausedKinds {
-    /// Schedules a pause frame that asks the peer to stop sending `kind`. Called when the handler's queue is
-    /// full.
+    /// Schedules a pause frame that asks the peer to stop sending `kind`. Called when the handler is full.
     pub(crate) fn add(&self, kind: HandlerName<'static>) {
         let mut pauses = self.pauses.borrow_mut();
         if pauses.iter().any(|pause| pause.kind == kind) {
@@ -88,7 +110,15 @@ impl PausedKinds {
         let is_sent_over_bulk = repeats.iter().any(|repeat| repeat.kind == kind);
         repeats.retain(|repeat| repeat.kind != kind);
 
-        pauses.push(Pause { kind, is_sent: false, is_sent_over_bulk, progress: 0, next_check: now() });
+        let now = now();
+        pauses.push(Pause {
+            kind,
+            is_sent: false,
+            is_sent_over_bulk,
+            progress: 0,
+            next_check: now,
+            progressed_at: now,
+        });
         if let Some(waker) = &*self.connection_waker.borrow() {
             waker.wake_by_ref();
         }
@@ -117,7 +147,7 @@ impl PausedKinds {
     /// handler of a paused message kind has capacity again. Returns the time at which the next frame is due.
     pub(crate) fn send_changes(
         &self,
-        handlers: &HandlerTable,
+        handlers: &dyn PausedHandlers,
         waker: &Waker,
         mut send: impl FnMut(FlowControl<'_>),
     ) -> Option<Instant> {
@@ -182,6 +212,7 @@ mod tests {
     use tokio::time::sleep_until;
 
     use super::*;
+    use crate::messaging::handlers::HandlerTable;
 
     /// Pauses a kind whose handler has room again, and returns the times of the resume frames, in milliseconds.
     async fn resumes(is_sent_over_bulk: bool) -> Vec<u128> {

@@ -11,82 +11,17 @@
 //! A request to a mailbox costs three allocations, which is more than all other work for a short message. The feed
 //! must not call the handler itself, because the feed may run on the node's thread.
 
-use std::any::Any;
 use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use actix::{Message, Recipient, WeakRecipient};
-use memberlist_protocol::internal::{SortedMap, lock};
+use actix::Message;
+use memberlist_protocol::internal::lock;
 
 use super::deadline::is_late;
-use super::pumps::ActorId;
 use crate::public_types::handler_span::HandlerSpan;
 use crate::supervisor::catch;
-
-/// The `WeakRecipient<Batch<M>>` of each running function in this process, because a `Recipient` does not reveal what
-/// is behind it. An entry keeps its mailbox allocated, so no other actor can get the same ID.
-static FUNCTIONS: Mutex<SortedMap<ActorId, Box<dyn Any + Send>>> = Mutex::new(SortedMap::new());
-
-/// Lists a mailbox as one that takes batches, until this value is dropped.
-pub(crate) struct FunctionEntry {
-    id: ActorId,
-}
-
-impl FunctionEntry {
-    pub(crate) fn new<M: Message<Result: Send> + Send + 'static>(batches: &Recipient<Batch<M>>) -> Self {
-        let id = ActorId::of(batches, None);
-        lock(&FUNCTIONS).insert(id, Box::new(batches.downgrade()));
-        Self { id }
-    }
-}
-
-impl Drop for FunctionEntry {
-    fn drop(&mut self) {
-        lock(&FUNCTIONS).remove(&self.id);
-    }
-}
-
-/// The mailbox of a handler, with the form in which it takes its messages.
-pub(super) enum Target<M: Message<Result: Send> + Send> {
-    Requests(Recipient<M>),
-    Batches(Recipient<Batch<M>>),
-}
-
-impl<M: Message<Result: Send> + Send + 'static> Target<M> {
-    /// Chooses batches if `recipient` belongs to a running function.
-    pub(super) fn of(recipient: Recipient<M>) -> Self {
-        match find_function(&recipient) {
-            Some(batches) => Self::Batches(batches),
-            None => Self::Requests(recipient),
-        }
-    }
-
-    /// Returns the ID of the handler's actor. See [`ActorId::of`] for `unordered_kind`.
-    pub(super) fn actor_id(&self, unordered_kind: Option<&str>) -> ActorId {
-        match self {
-            Self::Requests(recipient) => ActorId::of(recipient, unordered_kind),
-            Self::Batches(recipient) => ActorId::of(recipient, unordered_kind),
-        }
-    }
-
-    pub(super) fn connected(&self) -> bool {
-        match self {
-            Self::Requests(recipient) => recipient.connected(),
-            Self::Batches(recipient) => recipient.connected(),
-        }
-    }
-}
-
-/// Returns the recipient for batches, if `recipient` belongs to a running function.
-fn find_function<M: Message<Result: Send> + Send + 'static>(
-    recipient: &Recipient<M>,
-) -> Option<Recipient<Batch<M>>> {
-    let functions = lock(&FUNCTIONS);
-    let entry = functions.get(&ActorId::of(recipient, None))?;
-    entry.downcast_ref::<WeakRecipient<Batch<M>>>()?.upgrade()
-}
 
 /// Identifies a call within its window. A slot is reused once its call is cancelled, even if that call still runs. The
 /// number tells the calls of one slot apart.
@@ -119,8 +54,8 @@ pub(super) trait CallResults<R>: Send + Sync {
     /// Reports that a call has ended. Without a result, the handler has skipped the call, panicked or stopped.
     fn end(&self, id: CallId, result: Option<R>);
 
-    /// Returns whether the feed has ended, and has counted its calls as lost.
-    fn is_abandoned(&self) -> bool;
+    /// Returns whether the window has been cancelled or dropped, and has counted its calls as lost.
+    fn is_cancelled(&self) -> bool;
 }
 
 /// Consecutive calls from one feed. Dropping the batch fails its remaining calls.
@@ -140,26 +75,21 @@ const MAX_SPARE_LISTS: usize = 2;
 /// Collects the calls for the next batch of one window.
 pub(super) struct BatchBuilder<M> {
     calls: VecDeque<Call<M>>,
-    last_number: u64,
     spare_lists: Arc<SpareLists<M>>,
 }
 
 impl<M: Message> BatchBuilder<M> {
     pub(super) fn new() -> Self {
-        Self { calls: VecDeque::new(), last_number: 0, spare_lists: Arc::default() }
+        Self { calls: VecDeque::new(), spare_lists: Arc::default() }
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.calls.is_empty()
     }
 
-    /// Adds a call for a `slot` of the window, and returns the call's number.
     #[inline]
-    pub(super) fn push(&mut self, slot: usize, msg: M, start_by: Option<Instant>, span: HandlerSpan) -> u64 {
-        self.last_number += 1;
-        let id = CallId { slot, number: self.last_number };
+    pub(super) fn push(&mut self, id: CallId, msg: M, start_by: Option<Instant>, span: HandlerSpan) {
         self.calls.push_back(Call { msg, start_by, span, id });
-        self.last_number
     }
 
     /// Returns the collected calls as a batch, which reports its results to `window`.
@@ -175,10 +105,10 @@ impl<M: Message> Message for Batch<M> {
 }
 
 impl<M: Message> Batch<M> {
-    /// Takes the next call, unless the batch's window has been dropped.
+    /// Takes the next call, unless the batch's window has been cancelled.
     #[inline]
     pub fn next_call(&mut self) -> Option<(Call<M>, CallReply<'_, M::Result>)> {
-        if self.window.is_abandoned() {
+        if self.window.is_cancelled() {
             return None;
         }
         let call = self.calls.pop_front()?;

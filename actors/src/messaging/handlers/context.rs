@@ -2,52 +2,28 @@
 
 use std::time::Instant;
 
-use super::IncomingMessage;
+use super::overload::RequestTimes;
 use crate::messaging::answers::Answer;
 use crate::public_types::handler_span::HandlerSpan;
 use crate::runtime::Core;
 use crate::runtime::intake::NestedRequest;
-use crate::runtime::overload::RequestTimes;
+use crate::supervisor::catch;
 
 /// Every message moves this value several times, so its fields are compact.
 pub(super) struct MessageContext {
-    size: u32,
+    pub(super) size: u32,
     /// The low 32 bits of the node's clock at the arrival of a request, in milliseconds. Unused without a deadline.
-    arrival_clock: u32,
+    pub(super) arrival_clock: u32,
     /// The request's deadline.
     pub(super) deadline: Option<Instant>,
     /// The handle for sending the response, if the message is a request.
     pub(super) answer: Option<Answer>,
     pub(super) span: HandlerSpan,
     /// A guard that counts the request as unfinished, if a leaving node has sent it to itself.
-    nested: Option<NestedRequest>,
+    pub(super) nested: Option<NestedRequest>,
 }
 
 impl MessageContext {
-    /// Creates the context of `message`, and takes over its handle for the response.
-    #[inline]
-    pub(super) fn new(
-        core: &Core,
-        message: &mut IncomingMessage<'_>,
-        span: HandlerSpan,
-        nested: Option<NestedRequest>,
-    ) -> Self {
-        let deadline = message.deadline;
-        let arrival_clock = match deadline {
-            Some(_) => *message.arrival_clock.get_or_insert_with(|| core.clock.read()),
-            None => 0,
-        };
-
-        Self {
-            size: message.bytes.len() as u32,
-            arrival_clock: arrival_clock as u32,
-            deadline,
-            answer: message.answer.take(),
-            span,
-            nested,
-        }
-    }
-
     /// Returns the length of the encoded message.
     #[inline]
     pub(super) fn size(&self) -> usize {
@@ -70,4 +46,14 @@ impl MessageContext {
     pub(super) fn needs_ending(&self) -> bool {
         self.answer.is_some() || self.span.get().is_some() || self.nested.is_some()
     }
+}
+
+/// Drops the messages and returns how many there were. Panics are caught, because dropping a message runs
+/// application code.
+pub(super) fn drop_all<T>(items: impl ExactSizeIterator<Item = T>) -> usize {
+    let count = items.len();
+    for item in items {
+        let _ = catch(|| drop(item));
+    }
+    count
 }

@@ -1,7 +1,7 @@
 //! A feed moves messages from one handler's queue into the actor's mailbox, and collects their results.
 //!
 //! ```text
-//!   queue ──► taken ──► window: at most 64 messages in flight ──► results ──► responses to the callers
+//!   queue ──► taken ──► window: the messages in flight ──► results ──► responses to the callers
 //! ```
 //!
 //! The actor's [pump](super::pump) drives the feed in passes. A pass first collects results, and then forwards
@@ -10,33 +10,35 @@
 //!
 //! The messages that one pass forwards are a *batch*. Once the actor's thread is known, the pump moves from the node's
 //! thread to that thread.
+//!
+//! An actor gets any number of messages, because only the actor knows how many it can run. Other handlers have a limit
+//! that no application can observe. Their backlog then stays in the queue, where an overload can shed it in time.
 
+use std::collections::VecDeque;
 use std::mem::needs_drop;
 use std::sync::Arc;
-use std::task::{Context, Waker};
-use std::time::{Duration, Instant};
+use std::task::Context;
+use std::time::Instant;
 
-use actix::MailboxError;
-use memberlist_protocol::util::bounded_queue::BoundedQueue;
 use tokio::task::JoinSet;
 
 use super::blocked;
-use super::context::MessageContext;
-use super::queue::{HandlerQueue, MessageQueue, NotTaken, QueuedMessage, drop_all};
-use super::request_policy::BatchSize;
+use super::calls::CallResults;
+use super::context::{MessageContext, drop_all};
+use super::load::Load;
+use super::overload::Overload;
+use super::owner::HandlerOwner;
+use super::queue::{HandlerQueue, MessageQueue, NotTaken, QueuedMessage};
+use super::request_policy::{BatchSize, MAX_BATCH_SIZE};
 use super::results::Results;
-use super::slots::ActorThread;
-use super::ticker::Ticker;
+use super::target::Target;
 use super::window::RequestWindow;
+use super::woken::ActorThread;
 use crate::messaging::answers::Handled;
-use crate::runtime::overload::Overload;
+use crate::runtime::now;
 use crate::runtime::restarts::report_panic;
 use crate::runtime::tasks::SendTask;
-use crate::runtime::{LogLine, now};
 use crate::supervisor::catch;
-
-/// The time after which a full window without progress is logged.
-const FULL_WINDOW_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// A feed with its message type erased, as its pump uses it.
 pub(super) trait Feed: Send {
@@ -49,12 +51,6 @@ pub(super) trait Feed: Send {
     /// Returns the actor's thread, which is known once the actor has woken this feed.
     fn actor_thread(&self) -> Option<&ActorThread>;
 
-    /// Returns the KIND of the feed's messages.
-    fn kind(&self) -> &'static str;
-
-    /// Returns whether the handler has been removed or replaced.
-    fn is_closed(&self) -> bool;
-
     /// Moves the feed's timers to the timer thread, because the pump moves to the actor's thread.
     fn leave_node_thread(&mut self);
 }
@@ -63,12 +59,8 @@ pub(super) trait Feed: Send {
 pub(super) enum FeedStatus {
     /// The next message has this arrival number, which is too high.
     Later(u64),
-    /// The next message must wait, because the maximum of requests or bytes is in flight.
-    AtLimit {
-        arrival: u64,
-        /// Whether the feed has forwarded messages in this pass. The actor has had no time for those messages yet.
-        has_forwarded: bool,
-    },
+    /// The next message has this arrival number, and must wait for a result or for a response to be sent.
+    AtLimit(u64),
     /// The actor must get a turn before any further message is forwarded.
     EndOfBatch,
     Empty,
@@ -88,26 +80,23 @@ enum Admission {
 
 pub(super) struct HandlerFeed<T: Handled> {
     queue: Arc<HandlerQueue<T>>,
-    waker: Waker,
     /// Messages that have been taken from the handler's queue but not yet sent to the handler's mailbox.
-    taken: BoundedQueue<QueuedMessage<T>>,
+    taken: VecDeque<QueuedMessage<T>>,
     window: RequestWindow<T>,
     results: Results<T>,
-    /// Total size of `taken` and of the requests in flight, in bytes.
-    held_bytes: usize,
-    /// The number of messages that have been taken from the queue, and not yet reported to it as finished.
-    /// `take_from_queue` raises this number, and `report_progress` lowers it.
-    outstanding: usize,
+    /// The number of messages that the handler is known to run at a time.
+    concurrency: usize,
+    /// `None` for an actor of the application, and for a channel.
+    max_in_flight: Option<usize>,
+    /// The number of messages that have been taken from the queue since the last call of `report_progress`.
+    newly_taken: usize,
+    /// The messages that have finished since that call.
+    finished: Load,
     /// Whether the current pass has forwarded a message.
     has_forwarded: bool,
-    /// Whether a request has failed since the last check that the actor is running.
-    has_failed: bool,
     batch_size: BatchSize,
     /// The number of further messages that this pass may forward. Also 0 until the pass has begun its batch.
     batch_left: usize,
-    full_window_check: Ticker,
-    /// The handler's progress at the last check of a full window.
-    checked_progress: Option<u64>,
     /// The task that cancels expired requests, while the pump runs on the node's thread.
     expiry_task: Option<SendTask>,
     /// The tasks that cancel expired requests and detect a blocked thread, after the pump has left the node's thread.
@@ -116,14 +105,15 @@ pub(super) struct HandlerFeed<T: Handled> {
 
 impl<T: Handled> Feed for HandlerFeed<T> {
     fn collect(&mut self) {
-        let Self { window, results, held_bytes, has_failed, .. } = self;
+        let Self { window, results, finished, .. } = self;
 
         // The closure does the accounting, because only it sees every ended message. `ended` omits the usual case, a
         // successful one-way message that needs no further work.
         let mut has_succeeded = false;
+        let mut has_failed = false;
         let ended = window.take_ended(|context, result| {
-            *held_bytes -= context.size();
-            *has_failed |= result.is_err();
+            finished.add(context);
+            has_failed |= result.is_err();
             has_succeeded |= result.is_ok();
 
             // Include the message in `ended` if it leaves something to report, drop or send.
@@ -137,11 +127,20 @@ impl<T: Handled> Feed for HandlerFeed<T> {
             results.note_success();
         }
         // A panic must be noted before the losses are reported, so that they are attributed to that panic.
-        if window.woken_slots().take_panicked() {
+        if self.queue.slots.woken.take_panicked() {
             results.note_panic();
         }
         results.report_lost();
-        results.check_responses(&self.waker);
+        results.check_responses(&self.queue.slots.woken.task);
+
+        if self.queue.slots.is_cancelled() {
+            // This feed may have forwarded further messages while another thread revoked them.
+            self.queue.slots.cancel();
+            self.abandon();
+        } else if has_failed && !self.queue.target.connected() {
+            // A supervised actor may restart after a panic, but a stopped actor never runs again.
+            self.abandon();
+        }
 
         // The batch is reset here, because `collect` runs once in a pass, whereas `forward` may run several times.
         self.has_forwarded = false;
@@ -149,33 +148,15 @@ impl<T: Handled> Feed for HandlerFeed<T> {
     }
 
     fn forward(&mut self, max_arrival: u64) -> FeedStatus {
-        let outstanding_before = self.outstanding;
-        let mut status = self.fill_window(max_arrival);
-
-        // After a failure, check whether the actor still runs. A supervised actor may restart after a panic, but a
-        // stopped actor never runs again, so its queue is abandoned.
-        if std::mem::take(&mut self.has_failed) {
-            // `collect` has reported the earlier losses, but `fill_window` may have added more.
-            self.results.report_lost();
-            if !self.queue.target.connected() {
-                self.abandon();
-                // The queue is now closed and empty, so this call only updates the status.
-                status = self.fill_window(max_arrival);
-            }
-        }
-
-        // Send the calls that `fill_window` has pushed. `abandon` leaves them in the window, so this is always needed.
+        let status = self.fill_window(max_arrival);
         self.window.flush(&self.queue.target);
 
-        let newly_taken = self.outstanding - outstanding_before;
         let unfinished = self.taken.len() + self.window.in_flight();
-        self.report_progress(newly_taken, unfinished);
+        self.report_progress(unfinished);
 
-        match status {
-            FeedStatus::AtLimit { .. } => self.watch_full_window(),
-            // The handler has caught up, so any overload is over.
-            FeedStatus::Empty if unfinished == 0 => self.results.shedding.overload = Overload::default(),
-            _ => {}
+        // Once the handler could start a further message, any overload is over.
+        if matches!(status, FeedStatus::Empty) && unfinished < self.concurrency {
+            self.results.shedding.overload = Overload::default();
         }
         self.watch_deadlines();
         self.start_watchdogs();
@@ -183,48 +164,39 @@ impl<T: Handled> Feed for HandlerFeed<T> {
     }
 
     fn actor_thread(&self) -> Option<&ActorThread> {
-        self.window.actor_thread()
-    }
-
-    fn kind(&self) -> &'static str {
-        self.queue.label.kind
-    }
-
-    fn is_closed(&self) -> bool {
-        self.queue.is_closed()
+        self.queue.slots.woken.actor_thread()
     }
 
     fn leave_node_thread(&mut self) {
         self.start_watchdogs();
         self.results.response_check.stop();
-        self.full_window_check.stop();
-        self.checked_progress = None;
 
         // The next pass, on the actor's thread, starts the stopped timers again if they are needed.
-        self.waker.wake_by_ref();
+        self.queue.slots.woken.task.wake_by_ref();
     }
 }
 
 impl<T: Handled> HandlerFeed<T> {
     pub(super) fn new(queue: Arc<HandlerQueue<T>>) -> Self {
-        let waker = Waker::from(Arc::new(queue.feed_waker.clone()));
-        let window = RequestWindow::new(waker.clone());
-        let _ = queue.progress.uncollected.set(window.woken_slots().clone());
+        let concurrency = queue.target.concurrency();
+        // A concurrent function needs a batch besides its running calls, so that it never waits for this feed.
+        let max_in_flight = match (queue.owner(), &queue.target) {
+            (HandlerOwner::Library, _) | (_, Target::Batches(_)) => Some(MAX_BATCH_SIZE),
+            _ => concurrency.map(|running| running.saturating_add(MAX_BATCH_SIZE)),
+        };
 
         Self {
             results: Results::new(queue.clone()),
+            window: RequestWindow::new(queue.slots.clone()),
             queue,
-            taken: QueuedMessage::empty_list(),
-            window,
-            waker,
-            held_bytes: 0,
-            outstanding: 0,
+            taken: VecDeque::new(),
+            concurrency: concurrency.unwrap_or(1),
+            max_in_flight,
+            newly_taken: 0,
+            finished: Load::default(),
             has_forwarded: false,
-            has_failed: false,
             batch_size: BatchSize::default(),
             batch_left: 0,
-            full_window_check: Ticker::default(),
-            checked_progress: None,
             expiry_task: None,
             watchdogs: None,
         }
@@ -235,7 +207,7 @@ impl<T: Handled> HandlerFeed<T> {
     /// Each iteration refills `taken` if it is empty. Otherwise it takes the first message from there, checks its
     /// deadline if it has one, and sends it to the actor.
     fn fill_window(&mut self, max_arrival: u64) -> FeedStatus {
-        let shared_slots = self.window.shared_slots();
+        let shared_slots = self.queue.slots.clone();
 
         // Consecutive messages share one lock. It is released before application code runs, because that code could
         // otherwise block the expiry task.
@@ -249,7 +221,7 @@ impl<T: Handled> HandlerFeed<T> {
                 return reason_to_wait;
             }
             // Now either `taken` is empty, or the batch has room for its first message.
-            let Some(message) = self.taken.pop() else {
+            let Some(message) = self.taken.pop_front() else {
                 match self.take_from_queue() {
                     Ok(()) => continue,
                     Err(not_taken) => break not_taken,
@@ -276,22 +248,15 @@ impl<T: Handled> HandlerFeed<T> {
 
             let QueuedMessage { msg, context, .. } = message;
             let slots = slots_guard.get_or_insert_with(|| shared_slots.lock());
-            let already_ended = self.window.push(slots, &self.queue.target, msg, start_by, context);
+            self.window.push(slots, &self.queue.target, msg, start_by, context);
             self.has_forwarded = true;
             // `prepare_next_message` has ensured that this is at least 1.
             self.batch_left -= 1;
-
-            if let Some((context, result)) = already_ended {
-                // Encoding or dropping the result runs application code.
-                slots_guard = None;
-                cached_threshold = None;
-                self.end_immediately(context, result);
-            }
         };
         drop(slots_guard);
 
         match not_taken {
-            NotTaken::AtLimit(arrival) => FeedStatus::AtLimit { arrival, has_forwarded: self.has_forwarded },
+            NotTaken::AtLimit(arrival) => FeedStatus::AtLimit(arrival),
             NotTaken::Closed if self.window.in_flight() == 0 => FeedStatus::Finished,
             NotTaken::Closed | NotTaken::Empty => FeedStatus::Empty,
         }
@@ -302,7 +267,7 @@ impl<T: Handled> HandlerFeed<T> {
     /// For a message that need not wait, ensures that `batch_left` is at least 1, by beginning the batch if necessary.
     #[inline(always)]
     fn prepare_next_message(&mut self, max_arrival: u64) -> Option<FeedStatus> {
-        let (message, _) = self.taken.front()?;
+        let message = self.taken.front()?;
         if message.arrival > max_arrival {
             return Some(FeedStatus::Later(message.arrival));
         }
@@ -316,18 +281,23 @@ impl<T: Handled> HandlerFeed<T> {
         None
     }
 
-    /// Sets the size of this pass's batch. Only a pump that has moved to the actor's thread limits the size, because a
-    /// slow handler then delays the pump's responses.
+    /// Sets the size of this pass's batch. A pump that has moved to the actor's thread may choose a smaller size,
+    /// because a slow handler then delays the pump's responses.
     fn begin_batch(&mut self) {
         let is_on_actor_thread = self.queue.thread().is_some();
-        self.batch_left = if is_on_actor_thread { self.batch_size.next(now()) } else { usize::MAX };
+        self.batch_left = if is_on_actor_thread { self.batch_size.next(now()) } else { MAX_BATCH_SIZE };
     }
 
-    /// Refills `taken` with as many messages as the window has room for.
+    /// Refills `taken` with up to one batch of messages.
     fn take_from_queue(&mut self) -> Result<(), NotTaken> {
-        let free_slots = self.window.free_slots().saturating_sub(self.results.held_slots);
-        self.held_bytes = self.queue.take(&mut self.taken, free_slots, self.held_bytes)?;
-        self.outstanding += self.taken.len();
+        // Under overload, a `SyncArbiter` would start every request in its mailbox just before the deadline.
+        let is_blocking = matches!(self.actor_thread(), Some(ActorThread::Blocking));
+        let max_in_flight = self.max_in_flight.or(is_blocking.then_some(MAX_BATCH_SIZE));
+        let room = max_in_flight.unwrap_or(usize::MAX).saturating_sub(self.window.in_flight());
+
+        let max_count = room.min(MAX_BATCH_SIZE).saturating_sub(self.results.waiting_count);
+        self.queue.take(&mut self.taken, max_count)?;
+        self.newly_taken += self.taken.len();
         Ok(())
     }
 
@@ -349,33 +319,22 @@ impl<T: Handled> HandlerFeed<T> {
         }
     }
 
-    /// Ends a message for an actor that has stopped, or that runs on another thread and has already responded.
-    #[cold]
-    fn end_immediately(&mut self, context: MessageContext, result: Result<T::Result, MailboxError>) {
-        self.held_bytes -= context.size();
-        match result {
-            Ok(_) => self.results.note_success(),
-            Err(_) => self.has_failed = true,
-        }
-
-        self.results.end(context, result);
-        self.results.check_responses(&self.waker);
-    }
-
     #[cold]
     fn drop_expired(&mut self, QueuedMessage { msg, context, .. }: QueuedMessage<T>) {
-        self.held_bytes -= context.size();
-        self.results.expire(context);
+        self.finished.add(&context);
+        self.results.expire_in_backlog(context);
         // The message's `Drop` is application code, which may panic.
         let _ = catch(|| drop(msg));
     }
 
     /// Reports the messages that have finished since the last call, and updates the handler's progress.
     #[inline]
-    fn report_progress(&mut self, newly_taken: usize, unfinished: usize) {
-        let finished = self.outstanding - unfinished;
-        self.outstanding = unfinished;
-        self.queue.finish(finished);
+    fn report_progress(&mut self, unfinished: usize) {
+        let newly_taken = std::mem::take(&mut self.newly_taken);
+        let finished = self.finished.count;
+        if finished > 0 {
+            self.queue.release(std::mem::take(&mut self.finished));
+        }
 
         let is_active = newly_taken > 0 || finished > 0 || self.has_forwarded || !self.taken.is_empty();
         if is_active {
@@ -384,29 +343,12 @@ impl<T: Handled> HandlerFeed<T> {
         }
     }
 
-    /// Logs a warning if the window stays full while the handler makes no progress.
-    fn watch_full_window(&mut self) {
-        let is_due = self.full_window_check.tick(&self.queue.core, FULL_WINDOW_THRESHOLD, &self.waker);
-        if !is_due {
-            return;
-        }
-
-        let progress = self.queue.progress();
-        let previous_progress = self.checked_progress.replace(progress);
-        if previous_progress == Some(progress) {
-            self.queue.warn(
-                LogLine::WindowFull,
-                "handler has finished none of its messages for 5s; further messages wait, because it gets at most 64 \
-                    messages or 4 MiB at a time",
-            );
-        }
-    }
-
     /// Cancels expired requests while the pump runs on the node's thread. Afterwards, a watchdog does so.
     fn watch_deadlines(&mut self) {
         if self.window.has_deadlines() && self.queue.thread().is_none() {
-            let task = self.expiry_task.get_or_insert_with(|| Box::pin(self.window.expiry_task()));
-            let _ = task.as_mut().poll(&mut Context::from_waker(&self.waker));
+            let task =
+                self.expiry_task.get_or_insert_with(|| Box::pin(self.queue.slots.clone().run_expiry()));
+            let _ = task.as_mut().poll(&mut Context::from_waker(&self.queue.slots.woken.task));
         }
     }
 
@@ -421,12 +363,13 @@ impl<T: Handled> HandlerFeed<T> {
 
         let core = &self.queue.core;
         let label = self.queue.label.clone();
-        let is_busy = Box::new(self.window.busy_check());
+        let slots = self.queue.slots.clone();
+        let is_busy = Box::new(move || slots.lock().is_any_in_use());
         let warn_if_blocked = blocked::watch(label, core.clone(), arbiter.clone(), is_busy);
 
         // These tasks run on the timer thread, because the handler may block the thread that it shares with the pump.
         let spawn = |name, task: SendTask| core.timers.spawn(report_panic(core.clone(), name, task));
-        let expiry_watchdog = spawn("deadlines", Box::pin(self.window.expiry_task()));
+        let expiry_watchdog = spawn("deadlines", Box::pin(self.queue.slots.clone().run_expiry()));
         let thread_watchdog = spawn("blocked", Box::pin(warn_if_blocked));
         self.watchdogs = Some([expiry_watchdog, thread_watchdog]);
     }
@@ -435,8 +378,10 @@ impl<T: Handled> HandlerFeed<T> {
     fn abandon(&mut self) {
         self.queue.cancel();
 
-        self.held_bytes -= self.taken.bytes();
-        let lost = drop_all(self.taken.take_all());
+        for message in &self.taken {
+            self.finished.add(&message.context);
+        }
+        let lost = drop_all(self.taken.drain(..));
         self.queue.report_lost(lost);
     }
 }
@@ -463,6 +408,6 @@ impl<T: Handled> Drop for HandlerFeed<T> {
         if !is_node_closing {
             self.queue.report_lost(lost);
         }
-        self.queue.finish(self.outstanding);
+        self.queue.release_all();
     }
 }

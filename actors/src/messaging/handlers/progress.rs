@@ -5,9 +5,6 @@
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, OnceLock};
-
-use super::slots::WokenSlots;
 
 /// Counts the messages of all handlers of one actor.
 #[derive(Default)]
@@ -24,9 +21,6 @@ pub(super) struct HandlerProgress {
     /// The value that the actor's `finished` has once no message of another type is ahead of this handler's messages.
     /// Beyond this value, the actor's progress no longer counts as progress of this handler.
     max_actor_progress: AtomicU64,
-    /// The messages that have ended, but whose results have not been collected. They show the progress of a synchronous
-    /// handler while that handler keeps the collecting task from running.
-    pub(super) uncollected: OnceLock<Arc<WokenSlots>>,
 }
 
 impl HandlerProgress {
@@ -45,10 +39,9 @@ impl HandlerProgress {
 
     /// Returns a number that changes while the handler makes progress.
     pub(super) fn read(&self, actor: &ActorProgress) -> u64 {
-        let uncollected = self.uncollected.get().map_or(0, |slots| slots.count());
         let actor_finished = actor.finished.load(Relaxed);
         let actor_progress = actor_finished.min(self.max_actor_progress.load(Relaxed));
-        self.finished.load(Relaxed) + u64::from(uncollected) + actor_progress
+        self.finished.load(Relaxed) + actor_progress
     }
 }
 

@@ -10,31 +10,23 @@
 //! numbers, which the node assigns to all messages. Whenever the pump is woken, it makes one *pass* over the feeds
 //! that have work.
 //!
-//! Each type has its own limit of messages in flight, and a type at its limit may be overtaken. Otherwise, pending
-//! requests for a lock would block the message that releases the lock. A burst alone should not change the order,
-//! however, so the pump first gives the actor one turn to finish messages of that type.
+//! No message passes an earlier one, so a feed that must wait stops the whole pump.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::future::poll_fn;
-use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use actix_rt::ArbiterHandle;
 use memberlist_protocol::internal::{SortedMap, lock};
 use tokio::task::unconstrained;
-use tokio::time::{Sleep, sleep};
 
 use super::feed::{Feed, FeedStatus};
 use super::wakeups::{FeedId, WokenFeeds};
+use super::woken::ActorThread;
 use crate::runtime::restarts::report_panic;
 use crate::runtime::{Core, thread};
-
-/// The length of the actor's turn while its thread is unknown, which is until its first result. The pump can yield
-/// only to an actor on its own thread.
-const FIRST_RESULT_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The feeds that have been registered, and that their pump has not taken yet. `None` after the pump has ended.
 pub(super) type NewFeeds = Mutex<Option<Vec<(FeedId, Box<dyn Feed>)>>>;
@@ -49,19 +41,7 @@ pub(super) struct Pump {
     scheduled: Vec<FeedId>,
     /// The feeds that take part in the current pass, by the arrival number of their next message.
     by_arrival: BinaryHeap<Reverse<(u64, FeedId)>>,
-    /// The closed feeds that are at their limit. If the actor registers for the same KIND again, the new feed must not
-    /// overtake them. This list only holds back other feeds, and does not make a feed run.
-    draining: Vec<DrainingFeed>,
     knows_actor_thread: bool,
-    /// Measures [`FIRST_RESULT_TIMEOUT`] once, from the first time that the pump waits for the actor.
-    first_result_timer: Option<Pin<Box<Sleep>>>,
-}
-
-struct DrainingFeed {
-    id: FeedId,
-    kind: &'static str,
-    /// The arrival number of the feed's next message.
-    arrival: u64,
 }
 
 /// The reason why a pump stops running on its current thread.
@@ -81,9 +61,7 @@ impl Pump {
             feeds: SortedMap::new(),
             scheduled: Vec::new(),
             by_arrival: BinaryHeap::new(),
-            draining: Vec::new(),
             knows_actor_thread: false,
-            first_result_timer: None,
         }
     }
 
@@ -114,7 +92,7 @@ impl Pump {
     }
 
     /// Makes one pass over the feeds that have been woken, or that the previous pass has deferred.
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<PumpExit> {
+    fn poll(&mut self, cx: &Context<'_>) -> Poll<PumpExit> {
         // A message that arrives after this point must wait for the next pass, because the sender's previous
         // message may be in a feed that is woken too late for this pass.
         let latest_arrival = self.core.intake.latest_arrival();
@@ -128,9 +106,6 @@ impl Pump {
         if let Some(arbiter) = self.learn_actor_thread() {
             return Poll::Ready(PumpExit::MoveTo(arbiter));
         }
-
-        // A draining feed that takes part in this pass is listed again if it is still at its limit.
-        self.draining.retain(|feed| self.scheduled.binary_search(&feed.id).is_err());
 
         // Move all scheduled feeds into this pass. From here on, `scheduled` gathers the feeds for the next pass.
         //
@@ -165,37 +140,24 @@ impl Pump {
     ///
     /// - In `by_arrival`: later in this pass.
     /// - In `scheduled`: in the next pass, whatever causes that pass.
-    /// - In neither: when the feed is woken, usually by a result or a new message. This includes `draining` feeds.
-    fn forward_in_order(&mut self, latest_arrival: u64, cx: &mut Context<'_>) -> Poll<()> {
+    /// - In neither: when the feed is woken, usually by a result or a new message.
+    fn forward_in_order(&mut self, latest_arrival: u64, cx: &Context<'_>) -> Poll<()> {
         while let Some(Reverse((earliest_arrival, id))) = self.by_arrival.pop() {
             if earliest_arrival > latest_arrival {
                 return self.yield_to_next_pass(id, cx);
             }
             let Some(feed) = self.feeds.get_mut(&id) else { continue };
 
-            // This feed must not overtake the other feeds of this pass, nor a closed feed for its KIND that is still
-            // draining, which is called its predecessor.
             let others_arrival = self.by_arrival.peek().map_or(u64::MAX, |Reverse((arrival, _))| *arrival);
-            let predecessors_arrival = next_arrival_of_predecessors(&self.draining, id, feed.as_ref());
-            let max_arrival = others_arrival.min(predecessors_arrival).min(latest_arrival);
-
-            match feed.forward(max_arrival) {
-                // The predecessor is at its limit, so this feed cannot continue before a later pass.
-                FeedStatus::Later(arrival) if arrival > predecessors_arrival => self.scheduled.push(id),
-                FeedStatus::Later(arrival) => self.by_arrival.push(Reverse((arrival, id))),
+            match feed.forward(others_arrival.min(latest_arrival)) {
                 // The limit matters only after the earlier messages of the other feeds have been forwarded.
-                FeedStatus::AtLimit { arrival, .. } if arrival > others_arrival => {
-                    self.by_arrival.push(Reverse((arrival, id)));
+                FeedStatus::AtLimit(arrival) if arrival <= others_arrival => {
+                    // A result or a sent response wakes the feed. Until then, it holds back each later pass too.
+                    self.scheduled.push(id);
+                    return Poll::Pending;
                 }
-                // The feed leaves this pass, so the other feeds overtake it, unless the actor first needs a turn.
-                FeedStatus::AtLimit { arrival, has_forwarded } => {
-                    if feed.is_closed() {
-                        self.draining.push(DrainingFeed { id, kind: feed.kind(), arrival });
-                    }
-                    if self.poll_actor_turn(has_forwarded, cx).is_pending() {
-                        self.scheduled.push(id);
-                        return Poll::Pending;
-                    }
+                FeedStatus::Later(arrival) | FeedStatus::AtLimit(arrival) => {
+                    self.by_arrival.push(Reverse((arrival, id)));
                 }
                 FeedStatus::EndOfBatch => return self.yield_to_next_pass(id, cx),
                 FeedStatus::Empty => {}
@@ -219,51 +181,22 @@ impl Pump {
         Poll::Pending
     }
 
-    /// Returns `Pending` if the actor gets a turn before a type at its limit is overtaken. The pump is then woken after
-    /// that turn. `has_forwarded` is true if the type has reached its limit in this pass.
-    fn poll_actor_turn(&mut self, has_forwarded: bool, cx: &mut Context<'_>) -> Poll<()> {
-        // The actor has had no time for the messages of this pass, and another feed is about to overtake them.
-        if has_forwarded && !self.by_arrival.is_empty() {
-            cx.waker().wake_by_ref();
-            return Poll::Pending;
-        }
-
-        // Yielding gives no turn to an actor on another thread. So while the thread is unknown, wait for the actor's
-        // first result, unless there is no other feed that could overtake.
-        if self.knows_actor_thread || self.feeds.len() == 1 {
-            return Poll::Ready(());
-        }
-        // The timer is never restarted. Once it has expired, an actor without results delays no further pass.
-        let timer = self.first_result_timer.get_or_insert_with(|| Box::pin(sleep(FIRST_RESULT_TIMEOUT)));
-        timer.as_mut().poll(cx)
-    }
-
     /// Records the actor's thread, the first time that a feed knows it. If the actor runs on another thread's arbiter,
     /// announces the move to the feeds' queues, and returns the arbiter to which the pump must move.
     fn learn_actor_thread(&mut self) -> Option<ArbiterHandle> {
         if self.knows_actor_thread {
             return None;
         }
-        let (actor_thread, arbiter) =
-            self.scheduled.iter().find_map(|id| self.feeds.get(id)?.actor_thread())?;
+        let actor_thread = self.scheduled.iter().find_map(|id| self.feeds.get(id)?.actor_thread())?;
         self.knows_actor_thread = true;
-        self.first_result_timer = None;
 
-        let arbiter = arbiter.as_ref()?;
-        if *actor_thread == thread::id() {
+        let ActorThread::Arbiter(thread_id, arbiter) = actor_thread else { return None };
+        if *thread_id == thread::id() {
             return None;
         }
-        let _ = self.wakeups.thread.set((*actor_thread, arbiter.clone()));
+        let _ = self.wakeups.thread.set((*thread_id, arbiter.clone()));
         Some(arbiter.clone())
     }
-}
-
-/// Returns the arrival number of the earliest message in the predecessors of a feed, or `u64::MAX` if it has none. A
-/// predecessor is an older feed for the same KIND that is still draining.
-#[inline]
-fn next_arrival_of_predecessors(draining: &[DrainingFeed], id: FeedId, feed: &dyn Feed) -> u64 {
-    let predecessors = draining.iter().filter(|other| other.id < id && other.kind == feed.kind());
-    predecessors.map(|predecessor| predecessor.arrival).min().unwrap_or(u64::MAX)
 }
 
 impl Drop for Pump {

@@ -4,37 +4,17 @@
 //! handler. The handlers of one actor share a pump, which keeps their messages in order.
 
 use std::cell::RefCell;
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 
-use actix::{Message, Recipient};
 use memberlist_protocol::internal::{SortedMap, lock};
 
 use super::feed::Feed;
 use super::pump::{NewFeeds, Pump};
+use super::target::ActorId;
 use super::wakeups::{FeedWaker, WokenFeeds};
 use crate::runtime::Core;
 use crate::runtime::tasks::LocalTask;
-
-/// Identifies an actor for as long as one of its addresses exists.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct ActorId(u64);
-
-impl ActorId {
-    /// Returns the ID of the actor behind `recipient`. actix hashes a `Recipient` by the address of its mailbox,
-    /// whatever the message type.
-    ///
-    /// A message type that is not ordered relative to other types counts as a separate actor. For such a type,
-    /// `unordered_kind` is its KIND.
-    pub(super) fn of<M: Message<Result: Send> + Send>(
-        recipient: &Recipient<M>,
-        unordered_kind: Option<&str>,
-    ) -> Self {
-        let hasher = BuildHasherDefault::<DefaultHasher>::new();
-        Self(hasher.hash_one((recipient, unordered_kind)))
-    }
-}
 
 /// The running pumps that further handlers can join.
 #[derive(Clone, Default)]

@@ -1,9 +1,10 @@
 //! The per-handler message queue, with backpressure. The thread that reads a message fills the queue, and the
 //! handler's [feed](super::feed) drains it.
 //!
-//! When the queue is full, peers that support flow control are asked to pause, and the messages of other senders are
-//! refused.
+//! The queue also counts the handler's [load](super::load), which includes the messages that have left it. When the
+//! handler is full, peers that support flow control are asked to pause, and the messages of other senders are refused.
 
+use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex};
@@ -12,29 +13,20 @@ use std::thread::ThreadId;
 
 use actix_rt::ArbiterHandle;
 use memberlist_protocol::internal::lock;
-use memberlist_protocol::util::bounded_queue::BoundedQueue;
 
-use super::calls::Target;
-use super::context::MessageContext;
-use super::excess::{ExcessBytes, PAUSE_BYTES};
+use super::context::{MessageContext, drop_all};
 use super::label::HandlerLabel;
+use super::load::{Load, LoadLimits, PAUSE_ONE_WAY_COUNT};
 use super::owner::HandlerOwner;
 use super::progress::HandlerProgress;
+use super::slots::SharedSlots;
+use super::target::Target;
 use super::wakeups::FeedWaker;
 use crate::messaging::answers::Handled;
 use crate::metrics::DropReason;
 use crate::public_types::Sender;
 use crate::runtime::intake::Accepted;
 use crate::runtime::{Core, LogLine};
-use crate::supervisor::catch;
-
-/// Number of messages in a handler's queue at which peers are asked to pause sending. If a peer does not
-/// support flow control, its messages are rejected once the queue reaches this length.
-const PAUSE_DEPTH: usize = 1024;
-
-/// Hard limit on the number of queued messages per handler. Some messages are already in flight when their
-/// senders are asked to pause. This limit is higher than [`PAUSE_DEPTH`] to leave room for those messages.
-const MAX_DEPTH: usize = 64 * PAUSE_DEPTH;
 
 /// A handler's queue, with the message type erased.
 pub(super) trait MessageQueue: Send + Sync {
@@ -46,18 +38,18 @@ pub(super) trait MessageQueue: Send + Sync {
 
     fn len(&self) -> usize;
 
-    /// Returns true if the queue is closed or at most half full. Otherwise, returns false and wakes `waker`
-    /// once either condition holds.
+    /// Returns true if the queue is closed or the handler is at most half full. Otherwise, returns false and wakes
+    /// `waker` once either condition holds.
     fn poll_half_free(&self, waker: &Waker) -> bool;
 
     /// Returns whether `count` additional messages can be queued without waiting. No wait is needed in any of
     /// these cases:
     ///
-    /// - The queue has enough capacity.
+    /// - The handler has enough capacity.
     /// - The queue is closed.
     /// - The handler has been marked as too slow.
     ///
-    /// If this returns false, `waker` is woken once the queue is closed or at most half full.
+    /// If this returns false, `waker` is woken once the queue is closed or the handler is at most half full.
     fn poll_capacity(&self, count: usize, waker: &Waker) -> bool;
 
     /// Marks the handler as too slow, so that receiving tasks no longer wait for capacity in its queue. The
@@ -69,11 +61,20 @@ pub(super) trait MessageQueue: Send + Sync {
 
     fn owner(&self) -> HandlerOwner;
 
+    /// Logs a warning about the handler.
+    fn warn(&self, line: LogLine, warning: &str);
+
     /// Closes the queue. The handler still receives the queued messages.
     fn close(&self);
 
     /// Closes the queue immediately, and fails the queued messages.
     fn cancel(&self);
+
+    /// Like [`cancel`](Self::cancel), but also fails the messages in flight. The handler skips those in its mailbox.
+    fn revoke(&self);
+
+    #[cfg(test)]
+    fn slot_count(&self) -> usize;
 }
 
 /// A message that is queued for its handler.
@@ -84,16 +85,9 @@ pub(super) struct QueuedMessage<T> {
     pub(super) context: MessageContext,
 }
 
-impl<T> QueuedMessage<T> {
-    /// Creates the list of a queue or of its feed. Both need the same limits, because they are swapped.
-    pub(super) fn empty_list() -> BoundedQueue<Self> {
-        BoundedQueue::new(PAUSE_DEPTH, PAUSE_BYTES)
-    }
-}
-
 /// The reason why no message can be taken from a queue.
 pub(super) enum NotTaken {
-    /// The next message, which has this arrival number, would exceed the limit of requests or bytes in flight.
+    /// The next message, which has this arrival number, would exceed the limit of messages in flight.
     AtLimit(u64),
     Empty,
     /// The queue is empty and closed.
@@ -101,7 +95,8 @@ pub(super) enum NotTaken {
 }
 
 struct QueueState<T> {
-    items: BoundedQueue<QueuedMessage<T>>,
+    items: VecDeque<QueuedMessage<T>>,
+    load: Load,
     /// Whether the feed has ended, so that nothing takes messages from the queue any more.
     has_feed_ended: bool,
     /// Whether the feed must be woken for the next message.
@@ -115,46 +110,11 @@ struct QueueState<T> {
 }
 
 impl<T> QueueState<T> {
-    fn is_half_free(&self) -> bool {
-        self.items.len() <= PAUSE_DEPTH / 2 && self.items.bytes() <= PAUSE_BYTES / 2
-    }
-
     fn register_capacity_waker(&mut self, waker: &Waker) {
         let is_registered = self.capacity_wakers.iter().any(|registered| registered.will_wake(waker));
         if !is_registered {
             self.capacity_wakers.push(waker.clone());
         }
-    }
-
-    /// Moves messages to the empty list `taken`, within the limits of [`HandlerQueue::take`]. Returns the updated
-    /// number of bytes in flight.
-    #[inline]
-    fn move_to(
-        &mut self,
-        taken: &mut BoundedQueue<QueuedMessage<T>>,
-        max_count: usize,
-        mut bytes_in_flight: usize,
-    ) -> usize {
-        let queued_bytes = self.items.bytes();
-        let is_within_limits = self.items.len() <= max_count && bytes_in_flight + queued_bytes <= PAUSE_BYTES;
-        if is_within_limits {
-            // Move all messages in one step.
-            std::mem::swap(taken, &mut self.items);
-            // Both lists would otherwise keep the memory of the largest burst.
-            taken.shrink_to(PAUSE_DEPTH);
-            return bytes_in_flight + queued_bytes;
-        }
-
-        // Otherwise move them one by one. With nothing in flight, even an oversized message moves, or it never would.
-        while taken.len() < max_count
-            && let Some((_, len)) = self.items.front()
-            && (bytes_in_flight == 0 || bytes_in_flight + len <= PAUSE_BYTES)
-            && let Some(message) = self.items.pop()
-        {
-            bytes_in_flight += len;
-            taken.push_over(message, len);
-        }
-        bytes_in_flight
     }
 }
 
@@ -164,14 +124,16 @@ pub(super) struct HandlerQueue<T: Handled> {
     state: Mutex<QueueState<T>>,
     /// Changes only while `state` is locked.
     is_closed: AtomicBool,
-    /// The bytes that fit before peers must pause. Changes only while `state` is locked.
+    /// The [guaranteed room](Load::guaranteed_room) of the load. Changes only while `state` is locked.
     free_bytes: AtomicUsize,
+    /// The messages in flight, which the feed's window manages.
+    pub(super) slots: Arc<SharedSlots<T>>,
     pub(super) feed_waker: FeedWaker,
     pub(super) progress: HandlerProgress,
     pub(super) label: HandlerLabel,
     owner: HandlerOwner,
     pub(super) core: Arc<Core>,
-    excess: Arc<ExcessBytes>,
+    limits: Arc<LoadLimits>,
 }
 
 impl<T: Handled> HandlerQueue<T> {
@@ -181,10 +143,11 @@ impl<T: Handled> HandlerQueue<T> {
         label: HandlerLabel,
         owner: HandlerOwner,
         core: Arc<Core>,
-        excess: Arc<ExcessBytes>,
+        limits: Arc<LoadLimits>,
     ) -> Arc<Self> {
         let state = Mutex::new(QueueState {
-            items: QueuedMessage::empty_list(),
+            items: VecDeque::new(),
+            load: Load::default(),
             has_feed_ended: false,
             is_feed_waiting: false,
             capacity_wakers: Vec::new(),
@@ -195,13 +158,14 @@ impl<T: Handled> HandlerQueue<T> {
             target,
             state,
             is_closed: AtomicBool::new(false),
-            free_bytes: AtomicUsize::new(PAUSE_BYTES),
+            free_bytes: AtomicUsize::new(Load::default().guaranteed_room()),
+            slots: Arc::new(SharedSlots::new(Arc::new(feed_waker.clone()).into())),
             feed_waker,
             progress: HandlerProgress::default(),
             label,
             owner,
             core,
-            excess,
+            limits,
         })
     }
 
@@ -232,16 +196,11 @@ impl<T: Handled> HandlerQueue<T> {
         self.core.counters.count_drop(DropReason::HandlerBusy);
         self.warn(
             LogLine::HandlerBusy,
-            "message dropped: handler queue is full; it holds 1024 messages or 4 MiB, and up to 65536 messages or \
-                4 times total_queue_bytes from senders that can pause",
+            "message dropped: handler queue is full, and the sender cannot pause or has paused too late",
         );
     }
 
-    pub(super) fn warn(&self, line: LogLine, warning: &str) {
-        self.label.warn(&self.core, line, warning);
-    }
-
-    pub(super) fn is_closed(&self) -> bool {
+    fn is_closed(&self) -> bool {
         self.is_closed.load(Relaxed)
     }
 
@@ -256,23 +215,22 @@ impl<T: Handled> HandlerQueue<T> {
         }
 
         let state = lock(&self.state);
-        let items = &state.items;
-        if items.has_room(len) {
-            return true;
-        }
-        can_pause && items.len() < MAX_DEPTH && self.excess.has_room(items.bytes(), len)
+        !self.limits.is_full(state.load) || (can_pause && self.limits.has_room(state.load, len))
     }
 
-    /// Updates the counters that depend on the queue's size. Must be called after each change of `items`.
+    /// Changes the load, and updates the counters that depend on it. Returns the new value of `free_bytes`.
     #[inline]
-    fn note_size(&self, bytes_before: usize, items: &BoundedQueue<QueuedMessage<T>>) {
-        self.excess.note(bytes_before, items.bytes());
-        let free_bytes =
-            if items.len() < PAUSE_DEPTH { PAUSE_BYTES.saturating_sub(items.bytes()) } else { 0 };
+    fn change_load(&self, state: &mut QueueState<T>, change: impl FnOnce(&mut Load)) -> usize {
+        let load_before = state.load;
+        change(&mut state.load);
+        self.limits.note(load_before, state.load);
+
+        let free_bytes = state.load.guaranteed_room();
         self.free_bytes.store(free_bytes, Relaxed);
+        free_bytes
     }
 
-    /// Queues a message, and returns whether the queue is now full, in which case peers must be asked to
+    /// Queues a message, and returns whether the handler is now full, in which case peers must be asked to
     /// pause sending. If the feed has ended, counts the message as finished, and returns it as the error.
     #[inline]
     pub(super) fn push(&self, message: QueuedMessage<T>) -> Result<bool, QueuedMessage<T>> {
@@ -282,11 +240,9 @@ impl<T: Handled> HandlerQueue<T> {
             return Err(message);
         }
 
-        let len = message.context.size();
-        let bytes_before = state.items.bytes();
-        state.items.push_over(message, len);
-        self.note_size(bytes_before, &state.items);
-        let is_full = !state.items.has_room(1);
+        let free_bytes = self.change_load(&mut state, |load| load.add(&message.context));
+        let is_full = free_bytes == 0 && self.limits.is_full(state.load);
+        state.items.push_back(message);
 
         // Mark the feed as woken before the lock is released. A concurrent `push` finds `is_feed_waiting` cleared, and
         // relies on the mark being set by the time it returns.
@@ -300,39 +256,53 @@ impl<T: Handled> HandlerQueue<T> {
         Ok(is_full)
     }
 
-    /// Moves up to `max_count` messages to the empty list `taken`, stopping before the bytes in flight would exceed
-    /// [`PAUSE_BYTES`]. If nothing is in flight, one message is moved regardless of its size. If the queue is empty,
-    /// the next message wakes the feed. If the queue becomes half free, the tasks that wait for capacity are woken.
-    ///
-    /// Returns the updated number of bytes in flight.
+    /// Moves up to `max_count` messages to the empty list `taken`. If the queue is empty, the next message wakes the
+    /// feed.
     pub(super) fn take(
         &self,
-        taken: &mut BoundedQueue<QueuedMessage<T>>,
+        taken: &mut VecDeque<QueuedMessage<T>>,
         max_count: usize,
-        bytes_in_flight: usize,
-    ) -> Result<usize, NotTaken> {
+    ) -> Result<(), NotTaken> {
         let mut state = lock(&self.state);
-        let Some(first_arrival) = state.items.front().map(|(message, _)| message.arrival) else {
+        let Some(first) = state.items.front() else {
             state.is_feed_waiting = true;
             return Err(if self.is_closed() { NotTaken::Closed } else { NotTaken::Empty });
         };
-
-        let bytes_before = state.items.bytes();
-        let bytes_in_flight = state.move_to(taken, max_count, bytes_in_flight);
-        if taken.is_empty() {
-            return Err(NotTaken::AtLimit(first_arrival));
+        if max_count == 0 {
+            return Err(NotTaken::AtLimit(first.arrival));
         }
-        self.note_size(bytes_before, &state.items);
-        state.too_slow_for = state.too_slow_for.saturating_sub(taken.len());
 
-        if !state.capacity_wakers.is_empty() && state.is_half_free() {
-            let capacity_wakers = std::mem::take(&mut state.capacity_wakers);
-            drop(state);
-            for waker in capacity_wakers {
-                waker.wake();
-            }
+        if state.items.len() <= max_count {
+            std::mem::swap(taken, &mut state.items);
+            // Both lists would otherwise keep the memory of the largest burst.
+            taken.shrink_to(PAUSE_ONE_WAY_COUNT);
+        } else {
+            taken.extend(state.items.drain(..max_count));
         }
-        Ok(bytes_in_flight)
+        Ok(())
+    }
+
+    /// Records that taken messages have been handled or dropped. If the handler becomes half free, wakes the tasks
+    /// that wait for capacity.
+    pub(super) fn release(&self, finished: Load) {
+        let mut state = lock(&self.state);
+        self.change_load(&mut state, |load| load.subtract(finished));
+        state.too_slow_for = state.too_slow_for.saturating_sub(finished.count);
+
+        let must_wake = !state.capacity_wakers.is_empty() && self.limits.is_half_free(state.load);
+        let capacity_wakers = if must_wake { std::mem::take(&mut state.capacity_wakers) } else { Vec::new() };
+        drop(state);
+
+        self.finish(finished.count);
+        for waker in capacity_wakers {
+            waker.wake();
+        }
+    }
+
+    /// Releases the messages that an ended feed has left unfinished.
+    pub(super) fn release_all(&self) {
+        let load = lock(&self.state).load;
+        self.release(load);
     }
 
     /// Records that the feed has ended. Call [`cancel`](MessageQueue::cancel) afterwards.
@@ -358,7 +328,7 @@ impl<T: Handled> MessageQueue for HandlerQueue<T> {
 
     fn poll_half_free(&self, waker: &Waker) -> bool {
         let mut state = lock(&self.state);
-        let is_half_free = self.is_closed() || state.is_half_free();
+        let is_half_free = self.is_closed() || self.limits.is_half_free(state.load);
         if !is_half_free {
             state.register_capacity_waker(waker);
         }
@@ -366,12 +336,13 @@ impl<T: Handled> MessageQueue for HandlerQueue<T> {
     }
 
     fn poll_capacity(&self, count: usize, waker: &Waker) -> bool {
-        // The waker is woken when the queue is half free, so no caller may wait for more than that.
-        let needed = count.min(PAUSE_DEPTH / 2);
+        // The waker is woken when the handler is half free, so no caller may wait for more than that.
+        let needed = count.min(PAUSE_ONE_WAY_COUNT / 2);
 
         let mut state = lock(&self.state);
         let is_too_slow = state.too_slow_for > 0;
-        let is_ready = self.is_closed() || is_too_slow || state.items.len() + needed <= PAUSE_DEPTH;
+        let is_ready =
+            self.is_closed() || is_too_slow || state.load.one_way_count + needed <= PAUSE_ONE_WAY_COUNT;
         if !is_ready {
             state.register_capacity_waker(waker);
         }
@@ -379,11 +350,17 @@ impl<T: Handled> MessageQueue for HandlerQueue<T> {
     }
 
     fn mark_too_slow(&self) {
-        lock(&self.state).too_slow_for = PAUSE_DEPTH / 2;
+        lock(&self.state).too_slow_for = PAUSE_ONE_WAY_COUNT / 2;
     }
 
     fn progress(&self) -> u64 {
-        self.progress.read(&self.feed_waker.pump.progress)
+        // The uncollected results show the progress of a synchronous handler that keeps its pump from running.
+        let uncollected_count = self.slots.lock().uncollected_count();
+        self.progress.read(&self.feed_waker.pump.progress) + u64::from(uncollected_count)
+    }
+
+    fn warn(&self, line: LogLine, warning: &str) {
+        self.label.warn(&self.core, line, warning);
     }
 
     fn owner(&self) -> HandlerOwner {
@@ -407,24 +384,29 @@ impl<T: Handled> MessageQueue for HandlerQueue<T> {
 
     fn cancel(&self) {
         let mut state = lock(&self.state);
-        let bytes_before = state.items.bytes();
-        let messages = state.items.take_all();
-        self.note_size(bytes_before, &state.items);
+        let messages = std::mem::take(&mut state.items);
+        let mut dropped = Load::default();
+        for message in &messages {
+            dropped.add(&message.context);
+        }
+        self.change_load(&mut state, |load| load.subtract(dropped));
         drop(state);
         self.close();
 
-        let lost = drop_all(messages);
+        let lost = drop_all(messages.into_iter());
         self.report_lost(lost);
         self.finish(lost);
     }
-}
 
-/// Drops the messages and returns how many there were. Panics are caught, because dropping a message runs
-/// application code.
-pub(super) fn drop_all<T>(items: impl ExactSizeIterator<Item = T>) -> usize {
-    let count = items.len();
-    for item in items {
-        let _ = catch(|| drop(item));
+    fn revoke(&self) {
+        // The slots come first, so that the feed finds them cancelled when closing the queue wakes it.
+        self.slots.cancel();
+        self.cancel();
     }
-    count
+
+    #[cfg(test)]
+    fn slot_count(&self) -> usize {
+        // Each slot has a waker, which refers to the wakeups of its window.
+        Arc::strong_count(&self.slots.woken) - 1
+    }
 }

@@ -9,7 +9,6 @@
 use std::rc::Rc;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
 
 use actix::Recipient;
 use actix_rt::Arbiter;
@@ -17,21 +16,25 @@ use memberlist_protocol::link::Lane;
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::handler_name::HandlerName;
 
-use super::calls::{Batch, Target};
+use super::calls::Batch;
 use super::feed::HandlerFeed;
+use super::gate::FlowGate;
 use super::label::HandlerLabel;
+use super::local::Handlers;
 use super::owner::HandlerOwner;
 use super::queue::{HandlerQueue, MessageQueue};
 use super::route::{
-    Forward, Recipients, Route, check_same_type, deliver_to_forwarder, deliver_to_queue, deliver_to_responder,
+    Forward, PrepareWrap, Recipients, Route, check_same_type, deliver_to_forwarder, deliver_to_queue,
+    deliver_to_responder,
 };
-use super::{FlowGate, Handlers, UploadRoute};
+use super::target::Target;
+use super::uploads::UploadRoute;
 use crate::messaging::answers::Handled;
+use crate::public_types::UserBytes;
 use crate::public_types::handler_span::HandlerSpan;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::{FromPeer, PeerMessage, Request};
 use crate::public_types::upload::Upload;
-use crate::public_types::{Sender, UserBytes};
 use crate::runtime::tasks::LocalTask;
 use crate::runtime::trace_hook::SpanLabel;
 use crate::runtime::{Core, thread};
@@ -50,16 +53,6 @@ pub(crate) struct HandlerRegistration {
 /// A closure that adds a handler to the handler table. It returns the task that feeds messages to the
 /// handler, if one is needed.
 type Register = dyn FnOnce(&Handlers, &Arc<Core>, HandlerOwner) -> Option<LocalTask> + Send;
-
-/// A function that prepares to put a message into a wrapper type such as [`FromPeer`]. It takes the message's
-/// sender and deadline, and returns a closure `W` that does the wrapping. It returns `None` if the wrapper type
-/// requires the sender's name but the name is unknown. Such a message is then refused before it is decoded.
-pub(super) trait PrepareWrap<W>:
-    Fn(&Sender, Option<Instant>) -> Option<W> + Send + Sync + 'static
-{
-}
-
-impl<W, F: Fn(&Sender, Option<Instant>) -> Option<W> + Send + Sync + 'static> PrepareWrap<W> for F {}
 
 impl HandlerRegistration {
     fn new(handler_number: u64, register: Box<Register>) -> Self {
@@ -287,8 +280,8 @@ fn create_queue<T: Handled>(
     let actor_id = is_application.then(|| target.actor_id(unordered_kind));
     let reservation = handlers.pumps.reserve(core, actor_id);
 
-    let excess = handlers.table.excess(core);
-    let queue = HandlerQueue::new(target, reservation.waker.clone(), label, owner, core.clone(), excess);
+    let limits = handlers.table.load_limits(core);
+    let queue = HandlerQueue::new(target, reservation.waker.clone(), label, owner, core.clone(), limits);
     let feed = HandlerFeed::new(queue.clone());
     let pump = reservation.fill(Box::new(feed));
     (queue, pump)

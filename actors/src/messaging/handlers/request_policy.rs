@@ -6,11 +6,10 @@
 use std::time::{Duration, Instant};
 
 use super::deadline::{is_late, last_late_deadline};
-use super::slots::WINDOW_SIZE;
-use crate::runtime::overload::{Overload, RequestTimes};
+use super::overload::{Overload, RequestTimes};
 
-/// Under overload, a request may wait for half of the time that it had on arrival.
-pub(super) const WAIT_DIVISOR: u32 = 2;
+/// The maximum number of messages that one pass hands to an actor, which then gets a turn.
+pub(super) const MAX_BATCH_SIZE: usize = 64;
 
 /// Expired requests stay in the mailbox of a stuck actor. Once they have this size, the actor gets only single
 /// requests, called probes, until it returns a result.
@@ -21,6 +20,9 @@ const MIN_BYTES_PER_REQUEST: usize = 4096;
 
 /// The time between two probes, unless the first probe expires earlier.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The probes stay in the mailbox too. Each time that they have added this size, the time between them doubles.
+const BYTES_PER_DOUBLING: usize = 32 << 20;
 
 /// If a batch takes this long, the handler may be one that blocks its thread.
 const SLOW_BATCH_THRESHOLD: Duration = Duration::from_millis(5);
@@ -46,7 +48,7 @@ impl Shedding {
     /// Returns the time by which the handler must start a request, or `None` if the request must be dropped. If the
     /// actor is stuck, an admitted request is its probe, and the following requests are dropped until the next probe.
     pub(super) fn admit(&mut self, request: RequestTimes, now: Instant) -> Option<Instant> {
-        let start_by = self.overload.start_by(request, WAIT_DIVISOR, now);
+        let start_by = self.overload.start_by(request, now);
         if is_late(start_by, now) {
             return None;
         }
@@ -56,7 +58,10 @@ impl Shedding {
             if self.next_probe.is_some_and(|next_probe| now < next_probe) {
                 return None;
             }
-            self.next_probe = Some(request.deadline.min(now + PROBE_INTERVAL));
+            self.next_probe = Some(match (self.abandoned_bytes - MAX_ABANDONED_BYTES) / BYTES_PER_DOUBLING {
+                0 => request.deadline.min(now + PROBE_INTERVAL),
+                doublings => now + PROBE_INTERVAL * 2_u32.saturating_pow(doublings as u32),
+            });
         }
         Some(start_by)
     }
@@ -70,6 +75,7 @@ impl Shedding {
     #[inline]
     pub(super) fn note_result(&mut self) {
         self.abandoned_bytes = 0;
+        self.next_probe = None;
     }
 }
 
@@ -90,7 +96,7 @@ impl BatchSize {
         let was_quick = self.slow_from.is_some_and(|slow_from| now < slow_from);
         self.slow_from = Some(now + SLOW_BATCH_THRESHOLD);
 
-        self.size = if was_quick { WINDOW_SIZE.min(self.size * 2) } else { 1 };
+        self.size = if was_quick { MAX_BATCH_SIZE.min(self.size * 2) } else { 1 };
         self.size
     }
 }
@@ -120,6 +126,21 @@ mod tests {
 
         shedding.note_result();
         assert!(admits(&mut shedding, 1002));
+    }
+
+    #[test]
+    fn probes_of_an_impatient_caller_stay_small_over_a_day() {
+        const SIZE: usize = 1 << 20;
+        let start = now();
+        let mut shedding = Shedding::default();
+        for tenths in 0..24 * 36_000 {
+            let queued_at = start + Duration::from_millis(100) * tenths;
+            let request = RequestTimes { queued_at, deadline: queued_at + Duration::from_millis(100) };
+            if shedding.admit(request, queued_at).is_some() {
+                shedding.note_cancelled(SIZE);
+            }
+        }
+        assert!(shedding.abandoned_bytes < 3 * MAX_ABANDONED_BYTES, "{}", shedding.abandoned_bytes);
     }
 
     #[test]

@@ -1,20 +1,18 @@
 //! Sends a handler's results to their callers, and reports the messages that end without a result.
 //!
-//! A response that does not fit into the queue to its caller waits. It then counts as occupying a slot of the handler's
-//! [window](super::window), which slows the handler down.
+//! A response that does not fit into the queue to its caller waits. It then takes the place of a message in each
+//! of the handler's batches, which slows the handler down.
 
 use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
-use actix::MailboxError;
-
 use super::context::MessageContext;
 use super::deadline::is_late;
 use super::owner::HandlerOwner;
 use super::queue::{HandlerQueue, MessageQueue};
-use super::request_policy::{Shedding, WAIT_DIVISOR};
-use super::slots::WINDOW_SIZE;
+use super::request_policy::{MAX_BATCH_SIZE, Shedding};
+use super::slots::Failure;
 use super::ticker::Ticker;
 use crate::messaging::answers::{Handled, ResponseState, WaitingResponse};
 use crate::metrics::DropReason;
@@ -26,15 +24,15 @@ const RESPONSE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Each such number of waiting responses adds one [`RESPONSE_CHECK_INTERVAL`] to the time between two checks. So many
 /// responses wait only for a caller that has stopped reading, and checking them takes time.
-const RESPONSES_PER_INTERVAL: usize = 4 * WINDOW_SIZE;
+const RESPONSES_PER_INTERVAL: usize = 4 * MAX_BATCH_SIZE;
 
 pub(super) struct Results<T: Handled> {
     queue: Arc<HandlerQueue<T>>,
     pub(super) shedding: Shedding,
     /// The responses that did not fit into the queues to their callers.
     waiting: Vec<WaitingResponse>,
-    /// How many of those responses count as occupying a slot of the window.
-    pub(super) held_slots: usize,
+    /// How many of those responses slow the handler down.
+    pub(super) waiting_count: usize,
     pub(super) response_check: Ticker,
     /// Whether the actor has panicked and has not handled a message since. One panic fails all requests in
     /// the mailbox, and causes one warning.
@@ -49,7 +47,7 @@ impl<T: Handled> Results<T> {
             queue,
             shedding: Shedding::default(),
             waiting: Vec::new(),
-            held_slots: 0,
+            waiting_count: 0,
             response_check: Ticker::default(),
             has_panicked: false,
             lost: 0,
@@ -65,10 +63,10 @@ impl<T: Handled> Results<T> {
     /// Ends a message that has left the window. Sends its result to the caller if it is a request, and keeps track of
     /// a response that must wait.
     #[inline]
-    pub(super) fn end(&mut self, request: MessageContext, result: Result<T::Result, MailboxError>) {
+    pub(super) fn end(&mut self, request: MessageContext, result: Result<T::Result, Failure>) {
         let result = match result {
             Ok(result) => result,
-            Err(error) => return self.fail(request, error),
+            Err(failure) => return self.fail(request, failure),
         };
         let Some(answer) = request.answer else {
             // The result's `Drop` is application code, which may panic.
@@ -79,7 +77,7 @@ impl<T: Handled> Results<T> {
         let response = T::encode_result(result, self.queue.core.config.max_message_size);
         if let Some(waiting) = answer.send_until(response, request.deadline) {
             if waiting.state() == ResponseState::Waiting {
-                self.held_slots += 1;
+                self.waiting_count += 1;
             }
             self.waiting.push(waiting);
         }
@@ -87,15 +85,16 @@ impl<T: Handled> Results<T> {
 
     /// Counts a message without a result as expired or as lost.
     #[cold]
-    fn fail(&mut self, request: MessageContext, error: MailboxError) {
-        if error == MailboxError::Timeout {
-            // The window has cancelled the request, which may still be in the actor's mailbox.
-            self.shedding.note_cancelled(request.size());
-            self.expire(request);
-        } else if self.was_skipped_as_late(&request) {
-            self.expire(request);
-        } else {
-            self.lost += 1;
+    fn fail(&mut self, request: MessageContext, failure: Failure) {
+        match failure {
+            Failure::Expired { was_passed } => {
+                // The window has cancelled the request, which may still be in the actor's mailbox.
+                self.shedding.note_cancelled(request.size());
+                // A request that a later one has passed was slow by itself, and did not wait in a backlog.
+                if was_passed { self.report_expired(request) } else { self.expire_in_backlog(request) }
+            }
+            Failure::Dropped if self.was_skipped_as_late(&request) => self.expire_in_backlog(request),
+            Failure::Dropped => self.lost += 1,
         }
     }
 
@@ -107,16 +106,20 @@ impl<T: Handled> Results<T> {
         // Under overload, a request must start well before its deadline.
         let is_overloaded =
             self.shedding.overload.is_active(times.queued_at) && self.queue.target.connected();
-        let max_wait = if is_overloaded { times.timeout() / WAIT_DIVISOR } else { times.timeout() };
+        let max_wait = if is_overloaded { times.timeout() / 2 } else { times.timeout() };
         is_late(times.queued_at + max_wait, now())
     }
 
-    /// Drops an expired request, and records the expiry as a sign of overload. The caller times out, because the wire
-    /// has no refusal for an accepted request.
-    pub(super) fn expire(&mut self, request: MessageContext) {
+    /// Drops an expired request, and records the expiry as a sign of overload.
+    pub(super) fn expire_in_backlog(&mut self, request: MessageContext) {
         if let Some(times) = request.times(&self.queue.core) {
             self.shedding.overload.note_expiry(times.timeout(), now());
         }
+        self.report_expired(request);
+    }
+
+    /// Drops an expired request. The caller times out, because the wire has no refusal for an accepted request.
+    fn report_expired(&self, request: MessageContext) {
         if let Some(answer) = request.answer {
             answer.discard();
         }
@@ -128,8 +131,7 @@ impl<T: Handled> Results<T> {
         }
         self.queue.warn(
             LogLine::RequestExpired,
-            "requests expire because the handler or the network is too slow for their timeout; a handler gets at \
-                most 64 messages or 4 MiB at a time",
+            "requests expire because the handler or the network is too slow for their timeout",
         );
     }
 
@@ -158,8 +160,8 @@ impl<T: Handled> Results<T> {
         }
     }
 
-    /// Recounts `held_slots`, if a check is due. A response holds no slot once it is in the send queue, or while its
-    /// caller has stopped reading. `waker` is woken for the next check.
+    /// Recounts `waiting_count`, if a check is due. A response does not count once it is in the send queue, or while
+    /// its caller has stopped reading. `waker` is woken for the next check.
     #[inline]
     pub(super) fn check_responses(&mut self, waker: &Waker) {
         if self.waiting.is_empty() {
@@ -172,11 +174,11 @@ impl<T: Handled> Results<T> {
             return;
         }
 
-        self.held_slots = 0;
+        self.waiting_count = 0;
         self.waiting.retain(|response| {
             let state = response.state();
             if state == ResponseState::Waiting {
-                self.held_slots += 1;
+                self.waiting_count += 1;
             }
             state != ResponseState::Ended
         });

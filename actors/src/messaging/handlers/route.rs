@@ -12,6 +12,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::thread::ThreadId;
+use std::time::Instant;
 
 use actix_rt::ArbiterHandle;
 use memberlist_protocol::internal::lock;
@@ -19,13 +20,11 @@ use memberlist_protocol::membership::Name;
 use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::message::Receipt;
 
-use super::IncomingMessage;
-use super::PausedKinds;
-use super::context::MessageContext;
+use super::backpressure::PausedKinds;
 use super::deadline::is_late;
 use super::gate::FlowGate;
+use super::incoming::IncomingMessage;
 use super::queue::{HandlerQueue, MessageQueue, QueuedMessage};
-use super::registration::PrepareWrap;
 use crate::messaging::answers::{Answer, Handled, HandlerResult};
 use crate::metrics::DropReason;
 use crate::public_types::Sender;
@@ -66,6 +65,16 @@ pub(super) struct Recipients {
     /// The gate with which the function can ask peers to pause.
     pub(super) gate: Option<Arc<FlowGate>>,
 }
+
+/// A function that prepares to put a message into a wrapper type such as [`FromPeer`]. It takes the message's
+/// sender and deadline, and returns a closure `W` that does the wrapping. It returns `None` if the wrapper type
+/// requires the sender's name but the name is unknown. Such a message is then refused before it is decoded.
+pub(super) trait PrepareWrap<W>:
+    Fn(&Sender, Option<Instant>) -> Option<W> + Send + Sync + 'static
+{
+}
+
+impl<W, F: Fn(&Sender, Option<Instant>) -> Option<W> + Send + Sync + 'static> PrepareWrap<W> for F {}
 
 /// Decodes a message and passes it to the handler, together with the handle for its response.
 type Deliver = dyn Fn(&Route, &Core, &mut IncomingMessage<'_>) -> Receipt + Send + Sync;
@@ -133,7 +142,7 @@ where
             return refuse(incoming.answer.take(), Receipt::Undecodable);
         };
 
-        let context = MessageContext::new(core, incoming, span, nested);
+        let context = incoming.take_context(core, span, nested);
         match queue.push(QueuedMessage { msg, arrival, context }) {
             Ok(is_full) => {
                 if is_full {

@@ -14,9 +14,9 @@ use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::message::Receipt;
 use memberlist_protocol::wire::tagged_kind::untag;
 
-use super::IncomingMessage;
-use super::context::MessageContext;
-use super::excess::ExcessBytes;
+use super::backpressure::PausedHandlers;
+use super::incoming::IncomingMessage;
+use super::load::LoadLimits;
 use super::owner::HandlerOwner;
 use super::queue::{HandlerQueue, MessageQueue, QueuedMessage};
 use super::route::{Route, check_same_type, pause_sender, refuse, refuse_unserved};
@@ -27,7 +27,7 @@ use crate::metrics::DropReason;
 use crate::public_types::UserBytes;
 use crate::public_types::handler_span::HandlerSpan;
 use crate::runtime::intake::Accepted;
-use crate::runtime::{Core, thread};
+use crate::runtime::{Core, LogLine, thread};
 use crate::supervisor::catch;
 
 /// The handlers of a node's typed and untyped messages.
@@ -37,8 +37,7 @@ pub(crate) struct HandlerTable {
     /// The type mismatches that have already been logged. A mismatch occurs when a peer's message type is
     /// incompatible with the local handler's type.
     pub(super) mismatches: LoggedMismatches,
-    /// Tracks the total number of bytes that the handler queues hold beyond their normal size limits.
-    excess: OnceLock<Arc<ExcessBytes>>,
+    load_limits: OnceLock<Arc<LoadLimits>>,
 }
 
 #[derive(Default)]
@@ -145,7 +144,7 @@ impl Routes {
 
             let msg =
                 UserBytes { from: incoming.from.clone(), bytes: bytes.clone(), reliable: incoming.reliable };
-            let context = MessageContext::new(core, incoming, HandlerSpan::NONE, nested);
+            let context = incoming.take_context(core, HandlerSpan::NONE, nested);
             match queue.push(QueuedMessage { msg, arrival, context }) {
                 Ok(is_full) => {
                     if is_full {
@@ -240,10 +239,6 @@ impl FoundHandler<'_> {
 }
 
 impl HandlerTable {
-    pub(super) fn new(mismatches: LoggedMismatches) -> Self {
-        Self { mismatches, ..Self::default() }
-    }
-
     pub(super) fn read(&self) -> RwLockReadGuard<'_, Routes> {
         ignore_poison(self.routes.read())
     }
@@ -252,10 +247,10 @@ impl HandlerTable {
         ignore_poison(self.routes.write())
     }
 
-    /// Returns the memory limit that all handler queues share, and creates it on first use.
-    pub(super) fn excess(&self, core: &Core) -> Arc<ExcessBytes> {
+    /// Returns the limits that all handlers share, and creates them on first use.
+    pub(super) fn load_limits(&self, core: &Core) -> Arc<LoadLimits> {
         let max_bytes = core.config.total_queue_bytes;
-        self.excess.get_or_init(|| Arc::new(ExcessBytes::new(max_bytes))).clone()
+        self.load_limits.get_or_init(|| Arc::new(LoadLimits::new(max_bytes))).clone()
     }
 
     /// Adds a handler's route to the table. Returns false on a conflict, which occurs if a running handler
@@ -328,23 +323,6 @@ impl HandlerTable {
         self.read().find(name).filter(|route| route.is_open()).cloned()
     }
 
-    /// Returns whether the senders of `name` may resume: each queue is at most half full, and the handler's gate, if it
-    /// has one, is open. If this returns false, `waker` is woken when that may have changed.
-    pub(crate) fn poll_may_resume(&self, name: HandlerName<'static>, waker: &Waker) -> bool {
-        let routes = self.read();
-        let gate = routes.find(name).and_then(|route| route.gate());
-        let is_gate_open = gate.is_none_or(|gate| gate.poll_open(waker));
-        is_gate_open && routes.queues(name).all(|queue| queue.poll_half_free(waker))
-    }
-
-    /// Returns a number that changes while the handlers for `name` make progress. Only the handlers whose queues are
-    /// more than half full count, because they keep the senders paused. `waker` is woken when such a queue has drained.
-    pub(super) fn progress(&self, name: HandlerName<'static>, waker: &Waker) -> u64 {
-        let routes = self.read();
-        let full_queues = routes.queues(name).filter(|queue| !queue.poll_half_free(waker));
-        full_queues.map(MessageQueue::progress).sum()
-    }
-
     /// Returns whether `count` additional messages of this `kind` can be delivered without waiting. Every
     /// handler for `kind` must have enough queue capacity. Handlers that are marked as too slow are ignored.
     ///
@@ -368,7 +346,7 @@ impl HandlerTable {
     }
 
     /// Removes the handler that a subscription has registered. `backlog` decides whether the handler still receives its
-    /// queued messages. The library's handlers never do.
+    /// waiting messages. The library's handlers get only those in their mailboxes.
     pub(super) fn remove(&self, subscription_id: u64, backlog: Backlog) {
         let mut routes = self.write();
         let typed = routes.remove_typed(subscription_id);
@@ -379,10 +357,10 @@ impl HandlerTable {
         let untyped_queue = untyped.as_ref().map(UntypedHandler::as_message_queue);
         let Some(queue) = typed_queue.or(untyped_queue) else { return };
 
-        if backlog == Backlog::Deliver && queue.owner() == HandlerOwner::Application {
-            queue.close();
-        } else {
-            queue.cancel();
+        match (queue.owner(), backlog) {
+            (HandlerOwner::Application, Backlog::Deliver) => queue.close(),
+            (HandlerOwner::Application, Backlog::Discard) => queue.revoke(),
+            (HandlerOwner::Library, _) => queue.cancel(),
         }
     }
 
@@ -394,6 +372,29 @@ impl HandlerTable {
         }
         for handler in &routes.untyped {
             handler.queue.close();
+        }
+    }
+}
+
+impl PausedHandlers for HandlerTable {
+    fn poll_may_resume(&self, name: HandlerName<'static>, waker: &Waker) -> bool {
+        let routes = self.read();
+        let gate = routes.find(name).and_then(|route| route.gate());
+        let is_gate_open = gate.is_none_or(|gate| gate.poll_open(waker));
+        is_gate_open && routes.queues(name).all(|queue| queue.poll_half_free(waker))
+    }
+
+    fn progress(&self, name: HandlerName<'static>, waker: &Waker) -> u64 {
+        let routes = self.read();
+        let full_queues = routes.queues(name).filter(|queue| !queue.poll_half_free(waker));
+        full_queues.map(MessageQueue::progress).sum()
+    }
+
+    fn warn_of_stuck(&self, name: HandlerName<'static>, waker: &Waker) {
+        let routes = self.read();
+        for queue in routes.queues(name).filter(|queue| !queue.poll_half_free(waker)) {
+            let warning = "handler has finished none of its messages for 5s, and is so far behind that its senders wait";
+            queue.warn(LogLine::HandlerStuck, warning);
         }
     }
 }

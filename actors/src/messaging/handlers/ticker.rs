@@ -1,4 +1,4 @@
-//! A periodic timer that is polled without a task of its own. A [feed](super::feed) uses it, and may run on any thread.
+//! A periodic timer that is polled without a task of its own. It may run on any thread.
 
 use std::future::{Pending, pending};
 use std::pin::Pin;

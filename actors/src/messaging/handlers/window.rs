@@ -1,19 +1,20 @@
-//! A window tracks and limits the messages that are in flight to one handler. A message is in flight from the time that
-//! it is sent to the actor's mailbox until its result has been collected.
+//! A window tracks the messages that are in flight to one handler. A message is in flight from the time that it is sent
+//! to the actor's mailbox until its result has been collected.
 //!
-//! Each such message occupies one of 64 [slots](super::slots). Even a one-way message is sent as an actix request,
-//! because its result shows that the handler has finished.
+//! Each such message occupies a [slot](super::slots). Even a one-way message is sent as an actix request, because its
+//! result shows that the handler has finished.
 
 use std::sync::Arc;
-use std::task::Waker;
 use std::time::Instant;
 use std::vec::Drain;
 
-use actix::{MailboxError, Message};
+use actix::Message;
 
-use super::calls::{BatchBuilder, Target};
+use super::calls::BatchBuilder;
 use super::context::MessageContext;
-use super::slots::{ActorRequest, ActorThread, SharedSlots, SlotState, Slots, WokenSlots};
+use super::slots::{Failure, SharedSlots, Slots};
+use super::target::Target;
+use super::woken::GROUP_SIZE;
 use crate::messaging::answers::Handled;
 
 /// The requests that are in flight to one actor. Each request is stored with its context, which is returned when
@@ -22,66 +23,39 @@ pub(super) struct RequestWindow<T: Handled> {
     shared: Arc<SharedSlots<T>>,
     /// The calls that wait for the next [`flush`](Self::flush), if the handler takes batches.
     next_batch: BatchBuilder<T>,
-    /// One bit for each slot that is in use.
-    busy_bits: u64,
-    woken: Arc<WokenSlots>,
+    in_flight: usize,
     /// A reusable buffer for completed requests.
     ended: Vec<EndedRequest<T>>,
     /// Whether any request so far has had a deadline.
     has_deadlines: bool,
 }
 
-/// A completed request with its result. A cancelled request has the result [`MailboxError::Timeout`].
-pub(super) type EndedRequest<T> = (MessageContext, Result<<T as Message>::Result, MailboxError>);
+/// A completed request with its result.
+pub(super) type EndedRequest<T> = (MessageContext, Result<<T as Message>::Result, Failure>);
 
 impl<T: Handled> RequestWindow<T> {
-    /// Creates a window that wakes `task` when a request completes.
-    pub(super) fn new(task: Waker) -> Self {
-        let woken = Arc::new(WokenSlots::new(task));
+    pub(super) fn new(shared: Arc<SharedSlots<T>>) -> Self {
         Self {
-            shared: Arc::new(SharedSlots::new(woken.clone())),
+            shared,
             next_batch: BatchBuilder::new(),
-            busy_bits: 0,
-            woken,
+            in_flight: 0,
             ended: Vec::new(),
             has_deadlines: false,
         }
     }
 
-    /// Returns the window's slots. Lock them to obtain the `slots` argument for [`push`](Self::push).
-    pub(super) fn shared_slots(&self) -> Arc<SharedSlots<T>> {
-        self.shared.clone()
-    }
-
-    pub(super) fn woken_slots(&self) -> &Arc<WokenSlots> {
-        &self.woken
-    }
-
-    /// Returns how many more requests can be sent before the in-flight limit is reached.
-    pub(super) fn free_slots(&self) -> usize {
-        self.busy_bits.count_zeros() as usize
-    }
-
-    /// Returns the number of requests in flight.
     pub(super) fn in_flight(&self) -> usize {
-        self.busy_bits.count_ones() as usize
+        self.in_flight
     }
 
     /// Returns whether any request so far has had a deadline. If so, the owner of this window must poll the
-    /// [task](Self::expiry_task) that cancels expired requests.
+    /// [task](SharedSlots::run_expiry) that cancels expired requests.
     pub(super) fn has_deadlines(&self) -> bool {
         self.has_deadlines
     }
 
-    pub(super) fn actor_thread(&self) -> Option<&ActorThread> {
-        self.woken.actor_thread()
-    }
-
-    /// Sends a request to the actor, which will not start it after `start_by`. The window must have a free slot.
-    /// `slots` must be this window's slots, which the caller locks once per batch. Call [`flush`](Self::flush) after
-    /// the batch.
-    ///
-    /// Returns the request if it has ended already.
+    /// Sends a request to the actor, which will not start it after `start_by`. `slots` must be this window's slots,
+    /// which the caller locks once per batch. Call [`flush`](Self::flush) after the batch.
     #[inline]
     pub(super) fn push(
         &mut self,
@@ -90,34 +64,18 @@ impl<T: Handled> RequestWindow<T> {
         msg: T,
         start_by: Option<Instant>,
         context: MessageContext,
-    ) -> Option<EndedRequest<T>> {
-        // The lowest bit that is clear belongs to the first free slot. The caller ensures that there is one.
-        let index = self.busy_bits.trailing_ones() as usize;
-        let slot = slots.get_or_create(index)?;
-        let deadline = context.deadline;
-        self.has_deadlines |= deadline.is_some();
+    ) {
+        self.in_flight += 1;
+        self.has_deadlines |= context.deadline.is_some();
 
         match target {
-            Target::Requests(recipient) => {
-                let request =
-                    slot.request.get_or_insert_with(|| ActorRequest::new(recipient, &self.woken, index));
-                if let Some(result) = request.send(msg, start_by, &context.span) {
-                    return Some((context, result));
-                }
-                slot.state = SlotState::Requested;
-            }
+            Target::Requests(recipient) => self.shared.send(slots, recipient, (msg, start_by), context),
             Target::Batches(_) => {
-                let call_number = self.next_batch.push(index, msg, start_by, context.span.clone());
-                slot.state = SlotState::Called(call_number);
+                let span = context.span.clone();
+                let id = self.shared.begin_call(slots, context);
+                self.next_batch.push(id, msg, start_by, span);
             }
         }
-        slot.context = Some(context);
-        self.busy_bits |= 1 << index;
-
-        if let Some(deadline) = deadline {
-            self.shared.schedule_check(slots, deadline);
-        }
-        None
     }
 
     /// Sends the calls that have been pushed, if `target` takes batches. The slots must not be locked.
@@ -138,46 +96,27 @@ impl<T: Handled> RequestWindow<T> {
     /// unselected request stays in its slot until the slot is reused.
     pub(super) fn take_ended(
         &mut self,
-        mut select: impl FnMut(&MessageContext, &Result<T::Result, MailboxError>) -> bool,
+        mut select: impl FnMut(&MessageContext, &Result<T::Result, Failure>) -> bool,
     ) -> Drain<'_, EndedRequest<T>> {
-        // Only the slots that are in use and have been woken can have a result.
-        let mut woken_bits = self.woken.take_bits() & self.busy_bits;
-        if woken_bits == 0 {
-            return self.ended.drain(..);
+        let summary = self.shared.woken.take_summary();
+        if summary != 0 {
+            // The buffer must not keep the memory of the largest burst.
+            self.ended.shrink_to(4 * GROUP_SIZE);
+            let mut slots = self.shared.lock();
+            slots.free_ended(summary, |context, result| {
+                self.in_flight -= 1;
+                if let Some(context) = context.take_if(|context| select(context, &result)) {
+                    self.ended.push((context, result));
+                }
+            });
+            slots.shrink(self.in_flight);
         }
-
-        let mut slots = self.shared.lock();
-        while woken_bits != 0 {
-            // Take the lowest bit that is set.
-            let index = woken_bits.trailing_zeros() as usize;
-            woken_bits &= woken_bits - 1;
-
-            let Some(slot) = slots.get_mut(index) else { continue };
-            let Some(result) = slot.poll() else { continue };
-            self.busy_bits &= !(1 << index);
-            if let Some(context) = slot.context.take_if(|context| select(context, &result)) {
-                self.ended.push((context, result));
-            }
-        }
-        drop(slots);
-
         self.ended.drain(..)
-    }
-
-    /// Returns a function with which another thread can check whether requests are in flight.
-    pub(super) fn busy_check(&self) -> impl Fn() -> bool + Send + use<T> {
-        let shared = self.shared.clone();
-        move || shared.lock().is_any_in_use()
-    }
-
-    /// Returns the task that cancels expired requests. The task may run on any thread, and never completes.
-    pub(super) fn expiry_task(&self) -> impl Future<Output = ()> + use<T> {
-        self.shared.clone().run_expiry()
     }
 }
 
 impl<T: Handled> Drop for RequestWindow<T> {
     fn drop(&mut self) {
-        self.shared.abandon();
+        self.shared.clear();
     }
 }

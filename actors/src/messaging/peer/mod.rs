@@ -9,6 +9,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use memberlist_protocol::internal::lock;
 use memberlist_protocol::link::Lane;
 use memberlist_protocol::membership::{Member, NodeId};
 use memberlist_protocol::trace_context::TraceContext;
@@ -18,7 +19,7 @@ use tokio::time::Instant;
 use crate::context::datagrams::Target;
 use crate::messaging::context::MessagingNode;
 use crate::messaging::message_bytes::{MessageBytes, encode_message};
-use crate::messaging::outcome::{self, OutcomeReceiver};
+use crate::messaging::outcome::{self, OutcomeReceiver, UnseenFailure, UnseenFailures};
 use crate::messaging::requests::Response;
 use crate::messaging::send_queues::delivery::DeliveryReport;
 use crate::messaging::send_queues::{Link, LinkStatus, MessageKind, OutboundMessage, WhenFull, losses};
@@ -27,7 +28,6 @@ use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::{AskError, Cause, NotSent, SendError, peer_message};
 use crate::runtime::{Core, after};
 
-mod recipient;
 mod upload;
 
 /// A handle for sending messages to one member. Get it from [`Cluster::peer`](crate::Cluster::peer) or
@@ -52,6 +52,7 @@ pub struct Peer {
     pub(crate) node: Arc<MessagingNode>,
     /// The link of the first one-way message. Finding it again would cost a lock that all peers share.
     cached_link: OnceLock<Arc<Link>>,
+    unseen_failures: UnseenFailures,
 }
 
 /// The source of the trace context that is attached to messages sent to a peer.
@@ -78,6 +79,7 @@ impl Peer {
             trace: TraceSource::Hook,
             node,
             cached_link: OnceLock::new(),
+            unseen_failures: UnseenFailures::default(),
         }
     }
 
@@ -255,7 +257,7 @@ impl Peer {
     /// - [`SendError::Stopped`] if the node has stopped.
     pub fn send<M: PeerMessage>(&self, message: &M) -> Result<Sent, SendError> {
         let bytes = encode_message(message)?;
-        self.queue_typed::<M>(bytes, WhenFull::Fail)
+        self.queue_typed::<M>(bytes, None)
     }
 
     /// Queues a one-way message like [`send`](Self::send), but waits for capacity if the queue is full.
@@ -265,10 +267,16 @@ impl Peer {
     ///
     /// # Errors
     /// Returns the same errors as [`send`](Self::send), except [`SendError::Full`].
+    ///
+    /// Also returns [`SendError::EarlierFailed`], once, if an earlier `send_wait` of this type has failed and its
+    /// [`Sent`] was dropped. A loop that stops at the first error therefore ends when its receiver is gone. The
+    /// messages that were already queued, including the last ones of a loop, may be delivered or lost. Only their
+    /// `Sent` tells which.
+    ///
+    /// The failure is kept in this handle, and a clone starts without it. A loop that gets a new handle for each
+    /// message never sees this error.
     pub async fn send_wait<M: PeerMessage>(&self, message: &M) -> Result<Sent, SendError> {
-        let bytes = encode_message(message)?;
-        let try_queue = || self.queue_typed::<M>(bytes.clone(), WhenFull::Wait);
-        self.node.queue_in_turn(&self.id, self.handler(M::KIND), try_queue).await
+        send_wait(self, message, &self.unseen_failures).await
     }
 
     /// Sends a request to the peer's handler, and waits for the response until `timeout` expires.
@@ -302,23 +310,10 @@ impl Peer {
     #[doc(alias = "request", alias = "rpc")]
     pub async fn ask<M: PeerMessage>(&self, message: &M, timeout: Duration) -> Result<M::Result, AskError> {
         let deadline = Instant::from_std(after(timeout));
-        let report_failure = |error: &AskError| self.report_failed_request(M::KIND, timeout, error);
-        let response = self.begin_ask(message, deadline).inspect_err(report_failure)?;
-        self.node.response::<M>(response, deadline).await.inspect_err(report_failure)
-    }
-
-    /// Logs a request that could not be queued, or records a timeout for the link's overload detection.
-    #[cold]
-    fn report_failed_request(&self, kind: &'static str, timeout: Duration, error: &AskError) {
-        match error {
-            AskError::Send(error) => self.report_refused(kind, error),
-            AskError::Timeout => {
-                if let Some(link) = self.node.links.get(&self.id) {
-                    link.note_timeout(self.handler(kind), timeout);
-                }
-            }
-            _ => {}
-        }
+        let queued =
+            self.begin_ask(message, deadline).inspect_err(|error| self.report_refused(M::KIND, error));
+        let response = queued.map_err(AskError::Send)?;
+        self.node.response::<M>(response, deadline).await
     }
 
     /// Counts and logs a message that could not be queued, if a limit is the cause.
@@ -333,9 +328,9 @@ impl Peer {
         &self,
         message: &M,
         deadline: Instant,
-    ) -> Result<Response, AskError> {
-        let bytes = encode_message(message).map_err(AskError::Send)?;
-        self.queue_request::<M>(bytes, deadline, WhenFull::Fail).map_err(AskError::Send)
+    ) -> Result<Response, SendError> {
+        let bytes = encode_message(message)?;
+        self.queue_request::<M>(bytes, deadline, WhenFull::Fail)
     }
 
     /// Queues a request like [`ask`](Self::ask), but waits for capacity if the queue is full.
@@ -380,11 +375,10 @@ impl Peer {
             }
         };
 
-        let peer = self.clone();
+        let node = self.node.clone();
         Ok(async move {
             let response = response.ok_or(AskError::NotSent(NotSent::Never(Cause::Expired)))?;
-            let result = peer.node.response::<M>(response, deadline).await;
-            result.inspect_err(|error| peer.report_failed_request(M::KIND, timeout, error))
+            node.response::<M>(response, deadline).await
         })
     }
 
@@ -397,12 +391,12 @@ impl Peer {
     ) -> impl Future<Output = Result<M::Result, AskError>> + Send + use<M> {
         let deadline = Instant::from_std(after(timeout));
         let queued = bytes.and_then(|bytes| self.queue_request::<M>(bytes.into(), deadline, WhenFull::Fail));
+        let queued = queued.inspect_err(|error| self.report_refused(M::KIND, error));
 
-        let peer = self.clone();
+        let node = self.node.clone();
         async move {
-            let report_failure = |error: &AskError| peer.report_failed_request(M::KIND, timeout, error);
-            let response = queued.map_err(AskError::Send).inspect_err(report_failure)?;
-            peer.node.response::<M>(response, deadline).await.inspect_err(report_failure)
+            let response = queued.map_err(AskError::Send)?;
+            node.response::<M>(response, deadline).await
         }
     }
 
@@ -426,7 +420,7 @@ impl Peer {
     /// Returns the same errors as [`send`](Self::send).
     #[doc(alias = "SendReliable")]
     pub fn send_bytes(&self, bytes: Bytes) -> Result<Sent, SendError> {
-        self.queue_with_outcome("", Lane::Ordered, None, bytes.into(), WhenFull::Fail)
+        self.queue_with_outcome("", Lane::Ordered, None, bytes.into(), None)
     }
 
     /// Returns the size of the largest message or response that this node sends or accepts, in bytes; see
@@ -442,32 +436,34 @@ impl Peer {
 
     /// Queues an encoded message of type `M`.
     pub(crate) fn queue<M: PeerMessage>(&self, bytes: Bytes) -> Result<Sent, SendError> {
-        self.queue_typed::<M>(bytes.into(), WhenFull::Fail)
+        self.queue_typed::<M>(bytes.into(), None)
     }
 
     fn queue_typed<M: PeerMessage>(
         &self,
         bytes: MessageBytes,
-        when_full: WhenFull,
+        if_unseen: Option<&UnseenFailure>,
     ) -> Result<Sent, SendError> {
-        self.queue_with_outcome(M::KIND, M::LANE, Some(MessageType::find::<M>), bytes, when_full)
+        self.queue_with_outcome(M::KIND, M::LANE, Some(MessageType::find::<M>), bytes, if_unseen)
     }
 
     /// Queues a one-way message, and returns a future for its delivery outcome. Untyped bytes have an empty `kind` and
-    /// no `find_type`.
+    /// no `find_type`. Only a sender that waits for capacity passes `if_unseen`.
     fn queue_with_outcome(
         &self,
         kind: &'static str,
         lane: Lane,
         find_type: Option<FindType>,
         bytes: MessageBytes,
-        when_full: WhenFull,
+        if_unseen: Option<&UnseenFailure>,
     ) -> Result<Sent, SendError> {
-        let (sender, receiver) = outcome::channel(&self.node.core.stopped);
+        let when_full = if if_unseen.is_some() { WhenFull::Wait } else { WhenFull::Fail };
+        let (sender, receiver) = outcome::channel(&self.node.core.stopped, if_unseen);
         let report =
             if self.logs_losses { DeliveryReport::One(sender) } else { DeliveryReport::Unlogged(sender) };
 
         if let Err(error) = self.queue_one_way(kind, lane, find_type, bytes, report, when_full) {
+            receiver.mark_failure_as_seen();
             let will_retry = when_full == WhenFull::Wait && error == SendError::Full;
             if self.logs_losses && !will_retry {
                 self.report_refused(kind, &error);
@@ -504,15 +500,8 @@ impl Peer {
             }
         };
 
-        let outbound = OutboundMessage {
-            kind: MessageKind::Tell(handler),
-            find_type,
-            bytes,
-            report,
-            trace,
-            paused_since: None,
-            when_full,
-        };
+        let kind = MessageKind::Tell(handler);
+        let outbound = OutboundMessage { kind, find_type, bytes, report, trace, position: 0, when_full };
         link.send(&self.node.core, lane, outbound).map_err(|(error, _report)| error)
     }
 
@@ -525,12 +514,21 @@ impl Peer {
         Ok(link)
     }
 
-    /// Queues a one-way message for the peer without returning a future for the delivery result. A failed
-    /// delivery is logged instead.
-    pub(super) fn forward<M: PeerMessage>(&self, message: &M) -> Result<(), SendError> {
+    /// Queues the message of a `Recipient` like [`send_wait`](Self::send_wait). A failed delivery is only logged.
+    pub(super) async fn forward<M: PeerMessage>(&self, message: &M) -> Result<(), SendError> {
         let bytes = encode_message(message)?;
-        let find_type: FindType = MessageType::find::<M>;
-        self.queue_one_way(M::KIND, M::LANE, Some(find_type), bytes, DeliveryReport::Log, WhenFull::Fail)
+        let find_type: Option<FindType> = Some(MessageType::find::<M>);
+        let try_queue = || {
+            self.queue_one_way(
+                M::KIND,
+                M::LANE,
+                find_type,
+                bytes.clone(),
+                DeliveryReport::Log,
+                WhenFull::Wait,
+            )
+        };
+        self.node.queue_in_turn(&self.id, self.handler(M::KIND), try_queue).await
     }
 
     /// Pings the member and returns the round-trip time; see [`Cluster::ping`](crate::Cluster::ping).
@@ -542,6 +540,27 @@ impl Peer {
         let member = self.member().ok_or_else(|| AskError::Send(missing_member_error(&self.node.core)))?;
         self.node.shared.ping(member.name(), member.addr).await
     }
+}
+
+/// Implements [`Peer::send_wait`], also for a handle that gets a new `Peer` for each message.
+///
+/// # Errors
+/// Returns the errors of that method.
+pub async fn send_wait<M: PeerMessage>(
+    peer: &Peer,
+    message: &M,
+    unseen: &UnseenFailures,
+) -> Result<Sent, SendError> {
+    let bytes = encode_message(message)?;
+    let unseen = unseen.of_kind(M::KIND);
+    let try_queue = || {
+        let failure = lock(&unseen).take();
+        match failure {
+            Some(failure) => Err(SendError::EarlierFailed(failure)),
+            None => peer.queue_typed::<M>(bytes.clone(), Some(&unseen)),
+        }
+    };
+    peer.node.queue_in_turn(&peer.id, peer.handler(M::KIND), try_queue).await
 }
 
 /// Returns the error for a call to a peer that is not a member.

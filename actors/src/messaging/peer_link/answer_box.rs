@@ -5,8 +5,8 @@
 //! ```
 //!
 //! A response that does not fit into the send queue waits, and its handler gets a *ticket* with which it can follow the
-//! response. A waiting response counts towards the handler's limit of messages in flight, which limits how many can
-//! wait. The connection cannot apply backpressure instead, because the peer's acknowledgements arrive behind its
+//! response. While many responses wait, the handler gets no further messages.
+//! The connection cannot apply backpressure instead, because the peer's acknowledgements arrive behind its
 //! requests.
 
 use std::collections::VecDeque;
@@ -39,6 +39,8 @@ const MAX_STALLED_BYTES: usize = 128 << 20;
 
 /// Maximum number of waiting responses.
 const MAX_WAITING: usize = 16_384;
+
+const TOO_MANY_WAITING: &str = "reply dropped: too many unread answers are queued (max 16384 or 128 MiB)";
 
 /// The depth of the send queue, as a multiple of `peer_queue_depth`. The queue must be deeper than the request limit,
 /// because a peer sends new requests before it acknowledges the previous responses.
@@ -263,9 +265,21 @@ impl AnswerBox {
         }
     }
 
-    /// Drops the waiting responses that have expired, and refuses all others if the peer can no longer resume its link.
+    /// Drops the waiting responses that have expired. Refuses those that exceed the limit for a stalled peer, and all
+    /// of them if the peer can no longer resume its link.
     fn end_useless_responses(&self, queue: &mut AnswerQueue) {
         self.drop_expired(queue);
+
+        // A concurrent actor can return any number of responses before the peer counts as stalled.
+        while queue.is_stalled()
+            && queue
+                .waiting
+                .front()
+                .is_some_and(|(first, _)| queue.waiting_bytes - first.bytes.len() >= MAX_STALLED_BYTES)
+            && let Some(answer) = queue.pop_waiting()
+        {
+            self.refuse(queue, answer, TOO_MANY_WAITING);
+        }
 
         let has_peer_given_up = now() >= queue.unread_since + reconnect_window(&self.core.config);
         if has_peer_given_up {
@@ -291,8 +305,7 @@ impl AnswerBox {
         let is_full = queue.waiting.len() >= MAX_WAITING
             || (queue.is_stalled() && queue.waiting_bytes >= MAX_STALLED_BYTES);
         if is_full {
-            let reason = "reply dropped: too many unread answers are queued (max 16384 or 128 MiB)";
-            self.refuse(queue, answer, reason);
+            self.refuse(queue, answer, TOO_MANY_WAITING);
             return None;
         }
 

@@ -225,13 +225,10 @@ impl<'a> Loopback<'a> {
             return;
         }
 
-        let handlers = &self.node.local_messaging.handlers.table;
+        let handlers = &*self.node.local_messaging.handlers.table;
         inbound.paused_kinds.send_changes(handlers, waker, |frame| match frame {
             FlowControl::Pause(kind) => self.link.pause(kind, now()),
-            FlowControl::Resume(kind) => {
-                self.link.shed_paused(&self.node.core, kind);
-                self.link.resume(kind);
-            }
+            FlowControl::Resume(kind) => self.link.resume(kind),
             _ => {}
         });
     }

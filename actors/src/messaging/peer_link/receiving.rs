@@ -157,7 +157,7 @@ impl LinkEnd for ReceivingEnd {
         // Send pauses before acknowledgements, because each acknowledgement allows the peer to send more
         // messages.
         let flow_control_due =
-            state.paused_kinds.send_changes(&self.handlers, cx.waker(), |frame| frame.write(out.frames()));
+            state.paused_kinds.send_changes(&*self.handlers, cx.waker(), |frame| frame.write(out.frames()));
         self.flow_control_due = flow_control_due.map(Instant::from_std);
 
         let has_responses = state.answers.write_queued(cx.waker(), out);

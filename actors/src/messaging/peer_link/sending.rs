@@ -158,10 +158,7 @@ impl LinkEnd for SendingEnd {
     fn on_flow_control(&mut self, frame: FlowControl<'_>) -> Result<(), StreamError> {
         match frame {
             FlowControl::Pause(kind) => self.link.pause(kind, now()),
-            FlowControl::Resume(kind) => {
-                self.link.shed_paused(&self.core, kind);
-                self.link.resume(kind);
-            }
+            FlowControl::Resume(kind) => self.link.resume(kind),
             _ => return Err(WireError::Kind.into()),
         }
         Ok(())
@@ -363,7 +360,7 @@ impl SendingEnd {
         })
     }
 
-    /// Removes expired requests, and fails the messages that flow control has held back for too long. Also renews
+    /// Removes expired requests, and fails the messages for stuck handlers. Also renews
     /// `kept_up_at` if the peer has nothing to acknowledge.
     fn purge(&mut self, now: Instant) {
         self.purge_due = now + KEEPALIVE_INTERVAL;

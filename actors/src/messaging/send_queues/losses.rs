@@ -13,12 +13,14 @@ use crate::metrics::DropReason;
 use crate::public_types::{Cause, NotSent, SendError};
 use crate::runtime::{Core, LogLine, Subject, log, logs};
 
+pub(super) const HANDLER_STUCK: &str = "the handler has finished nothing for link_window";
+
 /// Logs an undelivered message of `len` bytes.
 pub(super) fn log_lost(core: &Core, link: &Link, lost: &LostMessage, len: usize, report: &DeliveryReport) {
     match (lost.kind, report) {
         (MessageKind::Broadcast, _) => log_lost_broadcast(core, link, lost.reason, len),
         (MessageKind::Tell(handler), DeliveryReport::Log) => {
-            log_lost_via_recipient(core, &link.peer, handler.kind, &lost.reason);
+            log_lost_via_recipient(core, &link.peer, handler.kind, describe_loss(link, lost));
         }
         (_, DeliveryReport::Unlogged(_)) => {}
         _ => log_lost_message(core, link, lost, report),
@@ -46,28 +48,28 @@ fn log_lost_message(core: &Core, link: &Link, lost: &LostMessage, report: &Deliv
         return;
     }
 
-    let kind = lost.kind.handler().kind;
-    if let Some(limit) = describe_limit(link, lost) {
-        log_undelivered(core, &link.peer, kind, &limit);
-    } else if let DeliveryReport::One(outcome_sender) = report
-        && outcome_sender.is_closed()
-    {
-        log_undelivered(core, &link.peer, kind, &lost.reason);
+    let is_due_to_limit = match lost.reason {
+        NotSent::Never(Cause::Busy) => link.is_stuck(lost.kind.handler()),
+        NotSent::Never(Cause::Expired) => link.is_up(Carrier::Main),
+        reason => reason == NotSent::Never(Cause::TooLarge),
+    };
+    let is_unobserved = matches!(report, DeliveryReport::One(outcome_sender) if outcome_sender.is_closed());
+    if is_due_to_limit || is_unobserved {
+        log_undelivered(core, &link.peer, lost.kind.handler().kind, describe_loss(link, lost));
     }
 }
 
-/// Describes the limit that has made a message fail on a working link, if any.
-fn describe_limit(link: &Link, lost: &LostMessage) -> Option<&'static str> {
-    let NotSent::Never(cause) = lost.reason else { return None };
+/// Describes the reason for a loss, which the link may know more exactly than its [`Cause`] can say.
+fn describe_loss<'a>(link: &Link, lost: &'a LostMessage) -> &'a dyn Display {
+    let NotSent::Never(cause) = lost.reason else { return &lost.reason };
+    let handler = lost.kind.handler();
     match cause {
-        Cause::Busy if lost.was_paused => {
-            Some("the handler has finished nothing for link_window, or its node is overloaded or leaving")
-        }
-        Cause::Expired if link.is_up(Carrier::Main) => {
-            Some("the handler or the network is too slow for the request's timeout")
-        }
-        Cause::TooLarge => Some("it exceeds the peer's max_message_size"),
-        _ => None,
+        Cause::Busy if link.is_stuck(handler) => &HANDLER_STUCK,
+        Cause::Busy => &"the peer is leaving, or its handler's queue is full",
+        Cause::NoHandler if handler.number > 0 => &"the actor's address or registration has ended",
+        Cause::Expired => &"the handler or the network is too slow for the request's timeout",
+        Cause::TooLarge => &"it exceeds the peer's max_message_size",
+        _ => &lost.reason,
     }
 }
 

@@ -81,23 +81,15 @@ pub(crate) struct OutboundMessage {
     pub(crate) report: DeliveryReport,
     /// The message's trace context. It is boxed so that queue entries stay small when tracing is off.
     pub(crate) trace: Option<Box<TraceContext>>,
-    /// The time at which flow control started holding back this message, as a timestamp of its link.
-    pub(crate) paused_since: Option<u32>,
+    /// The message's place among all messages of its link, which the link assigns.
+    pub(crate) position: u64,
     pub(crate) when_full: WhenFull,
 }
 
 impl OutboundMessage {
     #[inline]
     pub(crate) fn new(kind: MessageKind, bytes: MessageBytes, report: DeliveryReport) -> Self {
-        Self {
-            kind,
-            find_type: None,
-            bytes,
-            report,
-            trace: None,
-            paused_since: None,
-            when_full: WhenFull::Fail,
-        }
+        Self { kind, find_type: None, bytes, report, trace: None, position: 0, when_full: WhenFull::Fail }
     }
 
     pub(crate) fn trace(&self) -> Option<TraceContext> {
@@ -107,10 +99,9 @@ impl OutboundMessage {
     /// Drops the payload, and keeps what is needed to report the outcome.
     #[inline(always)]
     pub(super) fn end(self, lane: Lane, outcome: Result<(), NotSent>) -> EndedMessage {
-        let Self { kind, find_type, bytes, report, when_full, paused_since, .. } = self;
-        let was_paused = paused_since.is_some();
-        let outcome = outcome.map_err(|reason| Box::new(LostMessage { reason, was_paused, kind, find_type }));
-        EndedMessage { lane, handler: kind.handler(), len: bytes.len(), when_full, report, outcome }
+        let Self { kind, find_type, bytes, report, when_full, position, .. } = self;
+        let outcome = outcome.map_err(|reason| Box::new(LostMessage { reason, kind, find_type }));
+        EndedMessage { lane, handler: kind.handler(), position, len: bytes.len(), when_full, report, outcome }
     }
 
     /// Ends a message that has not been sent, and never will be.
@@ -123,6 +114,7 @@ impl OutboundMessage {
 pub(super) struct EndedMessage {
     pub(super) lane: Lane,
     pub(super) handler: HandlerName<'static>,
+    pub(super) position: u64,
     /// The size of the payload, in bytes.
     pub(super) len: usize,
     pub(super) when_full: WhenFull,
@@ -133,7 +125,6 @@ pub(super) struct EndedMessage {
 /// The reason why a message was not delivered, together with the details needed to log the loss.
 pub(super) struct LostMessage {
     pub(super) reason: NotSent,
-    pub(super) was_paused: bool,
     pub(super) kind: MessageKind,
     pub(super) find_type: Option<FindType>,
 }

@@ -21,6 +21,9 @@ const SHARE_DIVISOR: usize = 8;
 /// A handler with nothing in the queue may use this fraction of the free capacity for one message.
 const FIRST_MESSAGE_DIVISOR: usize = 2;
 
+/// The fraction of the limit of messages that every handler gets, until a quarter of the reserve is in use.
+const MIN_SHARE_DIVISOR: usize = 512;
+
 /// The behaviour of a sender if the queue is full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WhenFull {
@@ -37,6 +40,14 @@ pub(super) struct Usage {
     pub(super) of_kind: usize,
     /// The part for the new message's handler.
     pub(super) of_handler: usize,
+}
+
+impl Usage {
+    /// Returns whether a further message is within its handler's minimum share. Many waiting senders use up their KIND's
+    /// part after each acknowledgement, and would leave the last sender only one message for each round trip.
+    pub(super) fn is_below_min_share(self, limit: usize) -> bool {
+        self.of_handler < limit / MIN_SHARE_DIVISOR && self.total < limit + limit / 4
+    }
 }
 
 /// The use of both limits of a queue.
@@ -65,11 +76,13 @@ impl WhenFull {
         let capacity = common_part.saturating_add(limit);
         let free = capacity.saturating_sub(usage.total);
 
-        let divisor = if usage.of_handler == 0 { FIRST_MESSAGE_DIVISOR } else { SHARE_DIVISOR };
-        let handler_share = free / divisor;
         // A KIND with many handlers must leave a part of the reserve to other KINDs. So it may use only as much of the
         // reserve as is still free.
-        usage.of_handler + growth <= handler_share && usage.of_kind + growth <= common_part + free
+        let free_for_kind = common_part.saturating_add(free).saturating_sub(usage.of_kind);
+
+        let divisor = if usage.of_handler == 0 { FIRST_MESSAGE_DIVISOR } else { SHARE_DIVISOR };
+        let handler_share = free.min(free_for_kind) / divisor;
+        usage.of_handler + growth <= handler_share
     }
 }
 
@@ -232,7 +245,7 @@ mod tests {
         let mut queue = Queue::default();
         queue.fill("bulk", 0, WhenFull::Fail);
         assert_eq!(queue.fill("waiting", 0, WhenFull::Wait), 227);
-        assert_eq!(queue.fill("bulk", 1, WhenFull::Fail), 430);
+        assert_eq!(queue.fill("bulk", 1, WhenFull::Fail), 387);
     }
 
     #[test]
@@ -241,6 +254,22 @@ mod tests {
         let rooms = (1..).take_while(|room| queue.push("room", *room, WhenFull::Fail)).count();
         assert_eq!(rooms, LIMIT + LIMIT / 2);
         assert_eq!(queue.fill("pull", 0, WhenFull::Fail), 227);
+    }
+
+    #[test]
+    fn many_busy_handlers_leave_capacity_for_a_quiet_handler_of_their_kind() {
+        let mut queue = Queue::default();
+        for room in 1..=20 {
+            queue.fill("room", room, WhenFull::Wait);
+        }
+        assert!(queue.push("room", 21, WhenFull::Wait) && queue.push("room", 21, WhenFull::Wait));
+    }
+
+    #[test]
+    fn minimum_share_is_eight_messages_until_a_quarter_of_the_reserve_is_in_use() {
+        let fits =
+            |(of_handler, total)| Usage { total, of_kind: total, of_handler }.is_below_min_share(LIMIT);
+        assert_eq!([(7, 5119), (8, 5119), (7, 5120)].map(fits), [true, false, false]);
     }
 
     #[test]

@@ -15,8 +15,8 @@ use crate::Error;
 
 const FUNCTION_LIMIT: u32 = 16;
 
-/// The number of requests that a node passes to a handler at a time.
-const WINDOW: u32 = 64;
+/// The concurrency from which the rates are computed for an actor that has no limit.
+const NOMINAL_CONCURRENCY: u32 = 64;
 
 const SERIAL_SERVICE_TIME: Duration = Duration::from_millis(25);
 
@@ -53,7 +53,7 @@ impl HandlerKind {
 
     fn concurrency(self) -> u32 {
         match self {
-            Self::ResponseFuture => WINDOW,
+            Self::ResponseFuture => NOMINAL_CONCURRENCY,
             Self::ConcurrentFunction => FUNCTION_LIMIT,
             Self::Function | Self::Synchronous | Self::AtomicResponse => 1,
         }

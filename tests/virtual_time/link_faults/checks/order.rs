@@ -10,14 +10,11 @@ use memberlist_tests::ms;
 use super::Check;
 use crate::link_faults::faults::Fault;
 use crate::link_faults::ledger::{Entry, HandlerKey, Ledger, Outcome};
-use crate::link_faults::messages::{Kind, WINDOW_BYTES};
+use crate::link_faults::messages::{GUARANTEED_BYTES, Kind};
 use crate::link_faults::plan::Route;
 use crate::link_faults::recovery::RECONNECT_TIMEOUT;
 
-/// Maximum number of unfinished messages of one type at an actor.
-const WINDOW: usize = 64;
-
-/// Number of queued messages at which a type is paused.
+/// Number of unfinished one-way messages at which a type is paused. No load has enough requests for a pause.
 const PAUSE_DEPTH: usize = 1024;
 
 pub fn check(ledger: &Ledger, config: &Config, findings: &mut Findings) {
@@ -35,7 +32,8 @@ pub fn check(ledger: &Ledger, config: &Config, findings: &mut Findings) {
 
         // The tasks of one process share a queue, unless each task has its own `Recipient`.
         let relay = entry.route.is_recipient().then_some(entry.task);
-        let stream = (entry.from, relay, entry.route, actor, entry.kind, lane as u8);
+        let is_large_request = entry.kind.is_request() && lane == Lane::Bulk;
+        let stream = (entry.from, relay, entry.route, actor, entry.kind, is_large_request);
         if let Some(previous) = last_of_type.insert(stream, entry)
             && previous.queued > entry.queued
         {
@@ -51,7 +49,8 @@ pub fn check(ledger: &Ledger, config: &Config, findings: &mut Findings) {
             continue;
         };
         let of_type = by_handler.get(&entry.handler()).map_or(&[][..], Vec::as_slice);
-        if !may_have_been_at_limit(ledger, of_type, entry, later)
+        if !may_have_been_paused(ledger, config, of_type, entry, later)
+            && !may_have_followed_large(ledger, of_type, entry)
             && !may_have_waited(ledger, config, entry, later)
         {
             findings.fail(Check::OrderAcrossTypes, || format!("{later:?} overtook {entry:?}"));
@@ -59,10 +58,16 @@ pub fn check(ledger: &Ledger, config: &Config, findings: &mut Findings) {
     }
 }
 
-/// Returns whether the type of `overtaken` can have been at its limit before `later` was handled.
+/// Returns whether the type of `overtaken` can have been paused before `later` was handled.
 ///
-/// An application cannot observe the window, so this counts every message that can have been in it.
-fn may_have_been_at_limit(ledger: &Ledger, of_type: &[&Entry], overtaken: &Entry, later: &Entry) -> bool {
+/// An application cannot observe a handler's load, so this counts every message that can have been part of it.
+fn may_have_been_paused(
+    ledger: &Ledger,
+    config: &Config,
+    of_type: &[&Entry],
+    overtaken: &Entry,
+    later: &Entry,
+) -> bool {
     let sent = overtaken.queued.map_or(overtaken.called, |(_, time)| time);
     let until = later.delivery.map_or(sent, |delivery| delivery.started);
     let candidates = &of_type[..of_type.partition_point(|entry| entry.called <= until)];
@@ -72,13 +77,29 @@ fn may_have_been_at_limit(ledger: &Ledger, of_type: &[&Entry], overtaken: &Entry
             && entry.kind.lane(entry.size) == Lane::Ordered
     };
 
-    let exceeds = |since: Duration, max_count: usize| {
-        let unfinished =
-            candidates.iter().rev().filter(|entry| released(entry) >= Some(since) && !is_behind(entry));
-        reaches_limit(unfinished.copied(), max_count, WINDOW_BYTES)
+    let since = sent.saturating_sub(feedback_delay(ledger, sent));
+    let unfinished =
+        candidates.iter().rev().filter(|entry| released(entry) >= Some(since) && !is_behind(entry));
+
+    // A pause lasts until half is free. With a small budget, another handler can leave only the guaranteed bytes.
+    let max_count = if overtaken.kind.is_request() { usize::MAX } else { PAUSE_DEPTH / 2 };
+    let pause_bytes = GUARANTEED_BYTES + config.total_queue_bytes / 8;
+    reaches_limit(unfinished.copied(), max_count, pause_bytes / 2)
+}
+
+/// Returns whether `overtaken` can have waited for the acknowledgement of a large one-way message of its type.
+fn may_have_followed_large(ledger: &Ledger, of_type: &[&Entry], overtaken: &Entry) -> bool {
+    let sent = overtaken.queued.map_or(overtaken.called, |(_, time)| time);
+    let since = sent.saturating_sub(feedback_delay(ledger, sent));
+    let is_ahead = |entry: &Entry| match entry.outcome {
+        _ if entry.from != overtaken.from || entry.kind.lane(entry.size) != Lane::Bulk => false,
+        // A `Recipient` reports no acknowledgement, and queues its messages later than they were sent.
+        Some(Outcome::Unreported) => entry.delivery.is_none_or(|delivery| delivery.started >= since),
+        _ => entry.ended >= sent,
     };
 
-    exceeds(sent, WINDOW) || exceeds(sent.saturating_sub(feedback_delay(ledger, sent)), PAUSE_DEPTH / 2)
+    let until = overtaken.delivery.map_or(sent, |delivery| delivery.started);
+    !overtaken.kind.is_request() && of_type.iter().any(|entry| entry.called <= until && is_ahead(entry))
 }
 
 /// Returns whether the `Recipient` of a name can have reached the limit of pending requests before `later` was handled.
@@ -116,7 +137,7 @@ fn feedback_delay(ledger: &Ledger, time: Duration) -> Duration {
     if ledger.is_calm(time..time, &[Fault::SlowWorker]) { ms(200) } else { RECONNECT_TIMEOUT }
 }
 
-/// Returns the latest time at which a message can have occupied a slot.
+/// Returns the latest time at which a message can have been unfinished.
 fn released(entry: &Entry) -> Option<Duration> {
     let finished = entry.delivery.map(|delivery| delivery.finished);
     if !entry.kind.is_request() || entry.is_done() || entry.is_reported_unexecuted() {

@@ -7,10 +7,11 @@ use actix::Recipient;
 
 use super::*;
 use crate::messaging::function::handler_fn;
-use crate::messaging::handlers::calls::Target;
-use crate::messaging::handlers::context::MessageContext;
-use crate::messaging::handlers::slots::WINDOW_SIZE;
+use crate::messaging::handlers::request_policy::MAX_BATCH_SIZE;
+use crate::messaging::handlers::slots::SharedSlots;
+use crate::messaging::handlers::target::Target;
 use crate::messaging::handlers::window::RequestWindow;
+use crate::public_types::handler_span::HandlerSpan;
 
 type Seen = Arc<Mutex<Vec<u32>>>;
 
@@ -47,7 +48,7 @@ fn full_window_takes_one_place_in_the_mailbox_of_a_function() {
         let (function, _) = recorder(Duration::from_secs(1));
         serve(&node, &function);
         function.do_send(Number(0));
-        for number in 0..WINDOW_SIZE as u32 {
+        for number in 0..MAX_BATCH_SIZE as u32 {
             tell(&node, &Number(number));
         }
         settle().await;
@@ -151,12 +152,13 @@ fn window_with<M: PeerMessage>(
     messages: impl IntoIterator<Item = M>,
 ) -> RequestWindow<M> {
     let target = Target::of(function.clone());
-    let mut window = RequestWindow::new(Waker::noop().clone());
+    let slots = Arc::new(SharedSlots::new(Waker::noop().clone()));
+    let mut window = RequestWindow::new(slots.clone());
     let from = peer();
     for msg in messages {
         let mut arrival = IncomingMessage::new(&from, M::KIND, Payload::Borrowed(b""));
-        let context = MessageContext::new(&node.core, &mut arrival, HandlerSpan::NONE, None);
-        window.push(&mut window.shared_slots().lock(), &target, msg, None, context);
+        let context = arrival.take_context(&node.core, HandlerSpan::NONE, None);
+        window.push(&mut slots.lock(), &target, msg, None, context);
     }
     window.flush(&target);
     window

@@ -1,5 +1,6 @@
 //! Tests that deliver messages directly to the handler table of a node, and the helpers that they share.
 
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -8,10 +9,13 @@ use actix::{
     Actor, ActorContext, Arbiter, AsyncContext, Context, Handler, Message, MessageResult, ResponseFuture,
     WrapFuture,
 };
+use bytes::Bytes;
 use memberlist_protocol::config::Config;
 use memberlist_protocol::keyring::EncryptionMode;
 use memberlist_protocol::membership::table::Members;
 use memberlist_protocol::membership::{Member, NodeId};
+use memberlist_protocol::wire::handler_name::HandlerName;
+use memberlist_protocol::wire::message::Receipt;
 use memberlist_protocol::wire::packet::{Labels, PacketCodec};
 use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
@@ -19,12 +23,13 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::*;
-use crate::context::actor_messages::ToDelegates;
+use crate::context::actor_messages::{Backlog, ToDelegates};
 use crate::context::{NodeLocal, NodeShared};
-use crate::messaging::answers::{AnswerSink, HandlerResult};
+use crate::messaging::answers::{Answer, AnswerSink, HandlerResult};
 use crate::messaging::context::MessagingNode;
 use crate::messaging::local::MessagingLocal;
 use crate::network::{Network, SystemNetwork};
+use crate::public_types::Sender;
 use crate::public_types::peer_message::{FromPeer, PeerMessage};
 use crate::runtime::timers::Timers;
 use crate::runtime::{Core, after};
@@ -353,7 +358,7 @@ fn handler_receives_messages_before_delegates_processes_its_registration() {
 }
 
 #[test]
-fn handler_queue_holds_1024_messages_besides_64_in_the_mailbox() {
+fn handler_holds_1024_one_way_messages_wherever_they_are() {
     simulate(async {
         let node = self::node().await;
         // The actor's mailbox has a capacity of only 16.
@@ -367,25 +372,24 @@ fn handler_queue_holds_1024_messages_besides_64_in_the_mailbox() {
         };
         assert_eq!(taken(0), 1024);
         settle().await;
-        assert_eq!(taken(1024), 65, "1 message should be handled and 64 in flight");
+        assert_eq!(taken(1024), 1, "1 message should be handled");
         settle().await;
-        assert_eq!(taken(1089), 0);
+        assert_eq!(taken(1025), 0);
         assert_eq!(tell(&node, &Number(0)), Receipt::Busy);
         assert_eq!(dropped(&node, "handler_busy"), 4, "three refusals from `taken`, and one from `tell`");
         assert_eq!(tell(&node, &Blob(Bytes::new())), Receipt::Taken, "other KINDs should not be blocked");
         settle().await;
         assert_eq!(take_seen(&blobs), [0]);
         sleep(Duration::from_secs(100)).await;
-        assert_eq!(taken(1089), 10, "ten more messages should be handled");
+        assert_eq!(taken(1025), 10, "ten more messages should be handled");
         sleep(Duration::from_secs(20_000)).await;
-        assert_eq!(take_seen(&received), (0..1099).collect::<Vec<_>>());
+        assert_eq!(take_seen(&received), (0..1035).collect::<Vec<_>>());
     });
 }
 
 #[test]
-fn handler_queue_holds_4_mib_besides_4_mib_in_the_mailbox() {
-    // A blob of this size stays below 1 MiB when it is encoded.
-    const MIB: usize = (1 << 20) - 8;
+fn handler_holds_36_mib_wherever_they_are() {
+    const MIB: usize = 1 << 20;
 
     simulate(async {
         let node = self::node().await;
@@ -393,27 +397,27 @@ fn handler_queue_holds_4_mib_besides_4_mib_in_the_mailbox() {
         let received = actor.seen.clone();
         node.register(HandlerRegistration::typed::<Blob>(1, 0, None, actor.start().recipient()));
         let taken = |len: usize| {
-            let receipts = (0..10).map(|_| tell(&node, &Blob(vec![0; len].into())));
+            let receipts = (0..50).map(|_| tell(&node, &Blob(vec![0; len].into())));
             receipts.take_while(|receipt| *receipt == Receipt::Taken).count()
         };
 
         let mut all = Vec::new();
-        for _ in 0..4 {
+        for _ in 0..3 {
             all.push(taken(MIB));
             settle().await;
         }
-        assert_eq!(all, [4, 4, 1, 0], "expected 1 handled, 4 in flight and 4 queued");
+        assert_eq!(all, [36, 1, 0], "1 message should be handled");
         sleep(Duration::from_secs(1000)).await;
-        assert_eq!(take_seen(&received), [MIB as u32; 9]);
+        assert_eq!(take_seen(&received), [MIB as u32; 37]);
         let mut all = Vec::new();
-        for _ in 0..4 {
-            all.push(taken(8 * MIB));
+        for _ in 0..3 {
+            all.push(taken(40 * MIB));
             settle().await;
         }
-        assert_eq!(all, [1, 1, 1, 0]);
+        assert_eq!(all, [1, 1, 0]);
         assert_eq!(taken(1), 0);
         sleep(Duration::from_secs(1000)).await;
-        assert_eq!(take_seen(&received), [8 * MIB as u32; 3]);
+        assert_eq!(take_seen(&received), [40 * MIB as u32; 2]);
     });
 }
 
@@ -437,7 +441,7 @@ fn slow_request_does_not_delay_other_requests() {
             assert_eq!(ask(&node, &After(0), &answers, n), Receipt::Taken);
         }
         settle().await;
-        assert_eq!(answers.take().len(), 200, "one slow request should leave 63 slots free");
+        assert_eq!(answers.take().len(), 200, "one slow request should delay no other request");
         sleep(Duration::from_secs(1000)).await;
         assert_eq!(answers.take(), [(1000, reply(1000u64))]);
     });
@@ -450,7 +454,7 @@ fn expired_request_is_not_handled() {
         let answers = Arc::<RecordedAnswers>::default();
         let received = serve_numbers(&node, 1, Duration::from_secs(10));
 
-        // One request is being handled and 64 are in the mailbox, so the next requests stay in the queue.
+        // The next requests are in another group of slots than the first ones, which have no deadline.
         for number in 0..65 {
             ask_until(&node, number, answers.clone(), None);
         }
@@ -543,10 +547,12 @@ fn stopped_handler_fails_all_waiting_requests() {
         let actor = TestActor { pause: Duration::from_secs(1), ..TestActor::default() }.start();
         node.register(HandlerRegistration::typed::<Number>(1, 0, None, actor.clone().recipient()));
         for n in 0..100 {
+            if n == 65 {
+                settle().await;
+                actor.do_send(Stop);
+            }
             assert_eq!(ask(&node, &Number(n), &answers, u64::from(n)), Receipt::Taken);
         }
-        settle().await;
-        actor.do_send(Stop);
         sleep(Duration::from_secs(200)).await;
         let all = answers.take();
         let answered = all.iter().filter(|(_, answered)| *answered != HandlerResult::HandlerGone).count();
@@ -607,23 +613,53 @@ fn replaced_handler_gets_only_its_queued_messages() {
 }
 
 #[test]
-fn cancelled_handler_still_gets_the_messages_in_its_mailbox() {
+fn revoked_actor_or_function_skips_its_mailbox() {
+    for is_function in [false, true] {
+        simulate(async {
+            let node = self::node().await;
+            let answers = Arc::<RecordedAnswers>::default();
+            let actor = TestActor { pause: Duration::from_millis(10), ..TestActor::default() };
+            let received = actor.seen.clone();
+            let actor = actor.start();
+            let handler = if is_function {
+                crate::handler_fn(async move |number: Number| actor.send(number).await.unwrap())
+            } else {
+                actor.recipient()
+            };
+            node.register(HandlerRegistration::typed(1, 0, None, handler));
+            for n in 0..1000 {
+                ask(&node, &Number(n), &answers, u64::from(n));
+            }
+            settle().await;
+
+            node.handlers.remove(1, Backlog::Discard);
+            sleep(Duration::from_secs(100)).await;
+            // The function has already passed its second call to the actor.
+            assert_eq!(take_seen(&received).len(), if is_function { 2 } else { 1 });
+
+            let gone = answers.take().into_iter().filter(|(_, result)| *result == HandlerResult::HandlerGone);
+            assert_eq!((gone.count(), dropped(&node, "handler_gone")), (999, 999));
+            assert_eq!((*node.local.pumps.borrow(), node.core.intake.unfinished()), (0, 0));
+        });
+    }
+}
+
+#[test]
+fn slots_of_a_burst_are_freed_while_the_handler_stays_busy() {
     simulate(async {
         let node = self::node().await;
         let answers = Arc::<RecordedAnswers>::default();
-        let received = serve_numbers(&node, 1, Duration::from_millis(10));
-        for n in 0..100 {
-            ask(&node, &Number(n), &answers, u64::from(n));
+        let actor = TestActor::default().start();
+        node.register(HandlerRegistration::typed::<After>(1, 0, None, actor.clone().recipient()));
+        ask(&node, &After(1000), &answers, 0);
+        for _ in 0..5000 {
+            ask(&node, &After(1), &answers, 0);
         }
-        settle().await;
-        node.handlers.remove(1, Backlog::Discard);
-        let gone: Vec<_> = (65..100).map(|n| (n, HandlerResult::HandlerGone)).collect();
-        assert_eq!(answers.take().split_off(1), gone);
-        sleep(Duration::from_secs(10)).await;
-        assert_eq!(
-            (take_seen(&received).len(), answers.take().len(), *node.local.pumps.borrow()),
-            (65, 64, 0)
-        );
+        sleep(Duration::from_secs(2)).await;
+        assert_eq!(answers.take().len(), 5000);
+
+        let route = node.handlers.table.open_route(HandlerName::of(After::KIND)).unwrap();
+        assert_eq!(route.queue.as_ref().unwrap().slot_count(), 128);
     });
 }
 

@@ -108,14 +108,8 @@ fn pump_moves_to_the_thread_of_its_handler_and_keeps_the_order() {
         assert_eq!(*seen.lock().unwrap(), (0..1000).collect::<Vec<_>>());
         assert!(all.iter().all(|response| response.result == reply(response.request_number as u32)));
 
-        let node_thread = thread::current().id();
-        let answered_here = all.iter().filter(|response| response.thread == node_thread).count();
-        assert!(
-            answered_here <= 64,
-            "the pump should move during the first window, not after {answered_here}"
-        );
-
         // Later messages are pumped on the handler's thread.
+        let node_thread = thread::current().id();
         for n in 1000..1100 {
             let answer = Answer::new(answers.clone(), n);
             deliver_from(&node, &peer(), &Number(n as u32), Some(answer));
@@ -228,6 +222,53 @@ fn handler_shows_progress_while_it_keeps_its_pump_from_running() {
         }
         assert!(readings.is_sorted_by(|earlier, later| earlier < later), "{readings:?}");
         arbiter.stop();
+    });
+}
+
+struct Pool;
+
+impl Actor for Pool {
+    type Context = actix::SyncContext<Self>;
+}
+
+impl Handler<Wait> for Pool {
+    type Result = ();
+    fn handle(&mut self, _: Wait, _: &mut Self::Context) {
+        drop(POOL_GATE.lock());
+    }
+}
+
+/// A [`Pool`] finishes nothing while this is locked.
+static POOL_GATE: Mutex<()> = Mutex::new(());
+
+#[derive(Message, Serialize, Deserialize)]
+#[rtype(result = "()")]
+struct Wait;
+
+impl PeerMessage for Wait {
+    const KIND: &'static str = "wait/1";
+}
+
+#[test]
+fn sync_arbiter_gets_64_messages_at_a_time_after_its_first_result() {
+    simulate(async {
+        let node = node().await;
+        let answers = Arc::<ThreadAnswers>::default();
+        let pool = actix::SyncArbiter::start(1, || Pool);
+        node.register(HandlerRegistration::typed::<Wait>(1, 0, None, pool.recipient()));
+        let route = node.handlers.table.open_route(HandlerName::of(Wait::KIND)).unwrap();
+
+        for queued in [0, 200 - 64] {
+            let gate = POOL_GATE.lock();
+            for number in 0..200 {
+                deliver_from(&node, &peer(), &Wait, Some(Answer::new(answers.clone(), number)));
+            }
+            settle().await;
+            assert_eq!(route.queue.as_ref().unwrap().len(), queued);
+
+            drop(gate);
+            answers.wait_for(200).await;
+        }
     });
 }
 

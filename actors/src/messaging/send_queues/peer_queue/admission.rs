@@ -8,16 +8,16 @@
 //! is the whole limit for a sender that fails if the queue is full, and half of the limit for a sender that waits.
 
 use actix_rt::Arbiter;
-use memberlist_protocol::link::{Lane, SendBufferFull};
+use memberlist_protocol::link::Lane;
 use memberlist_protocol::wire::handler_name::HandlerName;
 
 use super::handshake::select_lane;
 use super::{Link, LinkState};
 use crate::messaging::send_queues::delivery::DeliveryReport;
-use crate::messaging::send_queues::message::OutboundMessage;
+use crate::messaging::send_queues::message::{MessageKind, OutboundMessage};
 use crate::messaging::send_queues::shares::{Usage, WhenFull};
 use crate::public_types::{Cause, SendError};
-use crate::runtime::{Core, now, thread};
+use crate::runtime::{Core, thread};
 
 impl Link {
     /// Queues a message for the peer. If that fails, for example because the queue is full, returns the error
@@ -26,31 +26,19 @@ impl Link {
         &self,
         core: &Core,
         lane: Lane,
-        mut outbound: OutboundMessage,
+        outbound: OutboundMessage,
     ) -> Result<(), (SendError, DeliveryReport)> {
-        let handler = outbound.kind.handler();
         let len = outbound.bytes.len();
-        let when_full = outbound.when_full;
-
         let mut state = self.lock();
         let lane = match self.admit(core, &mut state, lane, &outbound) {
             Ok(lane) => lane,
             Err(error) => return Err((error, outbound.report)),
         };
 
-        // Nothing has to be undone below, because the push cannot fail: the queue itself is `UNLIMITED`, and only
-        // `admit` enforces limits.
         if outbound.report.is_unsent_request() {
             state.unsent_requests += 1;
         }
-        let pushed = if state.is_paused(outbound.kind) {
-            outbound.paused_since = Some(self.timestamp(now()));
-            state.queue.push_paused(lane, outbound, len)
-        } else {
-            state.queue.push(lane, outbound, len)
-        };
-        pushed.map_err(|(SendBufferFull, outbound)| (SendError::Full, outbound.report))?;
-        state.shares.add(handler, len, when_full);
+        state.enqueue(lane, outbound);
 
         // Record the calling thread, because the thread that queues most of the messages may take over the connection.
         state.main_user.note(Some(thread::id()), len, Arbiter::try_current);
@@ -64,7 +52,7 @@ impl Link {
     /// paused, or has pending requests while no more requests may be pending.
     pub(crate) fn is_at_limit(&self, core: &Core, handler: HandlerName<'static>) -> bool {
         let state = self.lock();
-        if state.is_handler_paused(handler) {
+        if state.is_paused(handler) {
             return true;
         }
         state.is_at_request_limit(core) && state.requests.values().any(|request| request.handler == handler)
@@ -115,9 +103,9 @@ impl Link {
         let treated_as = state.sender_treatment(handler, outbound.when_full);
 
         let usage = state.shares.usage(handler, state.queue.held());
-        let fits_queue =
-            treated_as.fits(max_count, usage.messages, 1) && treated_as.fits(max_bytes, usage.bytes, len);
-        if !fits_queue {
+        let fits_count =
+            usage.messages.is_below_min_share(max_count) || treated_as.fits(max_count, usage.messages, 1);
+        if !fits_count || !treated_as.fits(max_bytes, usage.bytes, len) {
             return false;
         }
 
@@ -137,6 +125,41 @@ impl Link {
 }
 
 impl LinkState {
+    /// Adds an admitted message to the queue. The message is held if its handler is paused, or if it must not pass the
+    /// handler's messages on another lane.
+    #[inline(always)]
+    pub(super) fn enqueue(&mut self, lane: Lane, mut outbound: OutboundMessage) {
+        let len = outbound.bytes.len();
+        self.last_position += 1;
+        outbound.position = self.last_position;
+
+        let may_change_lane = lane == Lane::Bulk || !self.lane_order.is_empty();
+        let waits_for_lane = may_change_lane && self.add_to_lane_order(lane, &outbound);
+        self.shares.add(outbound.kind.handler(), len, outbound.when_full);
+
+        // The push cannot fail: the queue itself is `UNLIMITED`, and only `admit` enforces limits.
+        let _ = if waits_for_lane || self.is_paused(outbound.kind.handler()) {
+            self.queue.push_paused(lane, outbound, len)
+        } else {
+            self.queue.push(lane, outbound, len)
+        };
+    }
+
+    /// Returns whether the message must wait for the messages of its handler on another lane.
+    #[inline(never)]
+    fn add_to_lane_order(&mut self, lane: Lane, outbound: &OutboundMessage) -> bool {
+        // A large request must not delay the requests of other callers, and the library orders its own messages.
+        let is_unlogged = matches!(outbound.report, DeliveryReport::Unlogged(_));
+        if let MessageKind::Tell(handler) = outbound.kind
+            && lane == Lane::Bulk
+            && !is_unlogged
+        {
+            let usage = self.shares.usage(handler, self.queue.held());
+            self.lane_order.begin(handler, usage.messages.of_handler);
+        }
+        self.lane_order.add(lane, outbound)
+    }
+
     /// Returns the number of requests without a response, whether or not they have been sent.
     #[inline]
     fn open_requests(&self) -> usize {

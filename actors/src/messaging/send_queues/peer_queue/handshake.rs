@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use memberlist_protocol::link::{Carrier, Hello, InvalidAck, Lane, Limits, SendBufferFull, Welcome};
+use memberlist_protocol::link::{Carrier, Hello, InvalidAck, Lane, Limits, Welcome};
 
 use super::{Link, LinkState, end_message};
 use crate::messaging::send_queues::ToLink;
@@ -94,25 +94,28 @@ impl LinkState {
             return false;
         }
 
-        // Take out the messages that no longer fit their lane, and then queue each of them again or fail it.
-        let mut oversized = Vec::new();
+        // A move changes which later messages must wait, so all unsent messages are queued again, in their order.
+        let mut unsent = Vec::new();
         self.queue.take_back(
-            |lane, outbound| select_lane(lane, outbound.bytes.len(), limits) != Ok(lane),
-            |lane, outbound| oversized.push((lane, outbound)),
+            |_, _| true,
+            |lane, outbound| match select_lane(lane, outbound.bytes.len(), limits) {
+                Ok(new_lane) => unsent.push((lane, new_lane, outbound)),
+                Err(_) => ended.push(outbound.never_sent(lane, Cause::TooLarge)),
+            },
         );
-
-        let mut has_moved = false;
-        for (old_lane, outbound) in oversized {
-            let len = outbound.bytes.len();
-            let Ok(new_lane) = select_lane(old_lane, len, limits) else {
-                ended.push(outbound.never_sent(old_lane, Cause::TooLarge));
-                continue;
-            };
-            match self.queue.push(new_lane, outbound, len) {
-                Ok(()) => has_moved = true,
-                Err((SendBufferFull, outbound)) => ended.push(outbound.never_sent(old_lane, Cause::TooLarge)),
-            }
+        unsent.sort_unstable_by_key(|(_, _, outbound)| outbound.position);
+        for (_, _, outbound) in &unsent {
+            let handler = outbound.kind.handler();
+            self.shares.subtract(handler, outbound.bytes.len(), outbound.when_full);
+            self.lane_order.remove(handler, outbound.position);
         }
+
+        let has_moved = unsent.iter().any(|(lane, new_lane, _)| lane != new_lane);
+        for (_, new_lane, outbound) in unsent {
+            self.enqueue(new_lane, outbound);
+        }
+        // The other connection may have found its queue empty, while a message that is no longer held was in it.
+        self.wake_all_tasks();
         has_moved
     }
 }

@@ -16,7 +16,6 @@ use std::time::{Duration, Instant};
 use memberlist_protocol::internal::{SortedMap, SortedSet, lock};
 use memberlist_protocol::link::{Carrier, InvalidAck, Lane, Limits, LinkSender};
 use memberlist_protocol::membership::NodeId;
-use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::message::Receipt;
 use tokio::sync::{Notify, Semaphore};
 
@@ -34,17 +33,18 @@ use crate::messaging::type_mismatches::TypeMismatches;
 use crate::metrics::{DropReason, increment};
 use crate::public_types::{Cause, LinkEvent, NotSent};
 use crate::runtime::inbox::keep_waker;
-use crate::runtime::overload::Overload;
 use crate::runtime::{Core, Inbox, now};
 
 mod admission;
 mod closing;
 mod handshake;
+mod lane_order;
 mod mismatches;
 mod pauses;
 mod pending;
 mod requests;
 
+use lane_order::LaneOrder;
 use pauses::{Pause, RecentResumes};
 use requests::{PendingRequest, PendingRequests, end_message, fail_requests};
 
@@ -113,6 +113,9 @@ struct LinkState {
     queue: LinkSender<OutboundMessage>,
     /// How much of `queue` each of the peer's handlers uses.
     shares: Shares,
+    lane_order: LaneOrder,
+    /// The position of the latest message in `queue`.
+    last_position: u64,
     /// The requests that have been sent, and wait for their responses.
     requests: PendingRequests,
     /// The number of queued requests that are not in `requests` yet.
@@ -123,14 +126,14 @@ struct LinkState {
     connections: [ConnectionState; 2],
     /// The sequence number of the link's most recent connection. It increases with each handshake.
     last_connection: u64,
+    /// The latest time at which the messages have failed because the main connection was down for too long.
+    gave_up_at: Option<Instant>,
     /// The peer's message size limits, once known.
     limits: Option<Limits>,
     /// The estimate of the peer's clock. `None` if the peer has not sent any clock readings.
     clock: Option<PeerClock>,
     /// The message kinds that the peer has asked this node to stop sending for now.
     pauses: Vec<Pause>,
-    /// The paused handlers whose requests time out.
-    overloads: SortedMap<HandlerName<'static>, Overload>,
     recent_resumes: RecentResumes,
     /// Whether the main connection must stay open and ping the peer while bulk messages are unacknowledged.
     is_bulk_watched: bool,
@@ -175,6 +178,9 @@ impl LinkState {
         let mut totals = EndedTotals::default();
         for message in ended {
             self.shares.subtract(message.handler, message.len, message.when_full);
+            if !self.lane_order.is_empty() && self.lane_order.remove(message.handler, message.position) {
+                self.release(message.handler);
+            }
             if message.report.is_unsent_request() {
                 self.unsent_requests -= 1;
             }
@@ -215,7 +221,6 @@ pub(crate) struct Link {
     /// Whether this is the peer's link in [`Links`](super::Links).
     pub(super) is_registered: AtomicBool,
     state: Mutex<LinkState>,
-    created_at: Instant,
     /// Notified when queue capacity may be available again.
     pub(crate) capacity_freed: Notify,
     pub(crate) waiters: Waiters,
@@ -236,15 +241,17 @@ impl Link {
         let state = LinkState {
             queue: LinkSender::new(UNLIMITED, UNLIMITED),
             shares: Shares::default(),
+            lane_order: LaneOrder::default(),
+            last_position: 0,
             requests: PendingRequests::default(),
             unsent_requests: 0,
             next_response: 0,
             connections: Default::default(),
             last_connection: 0,
+            gave_up_at: None,
             limits: None,
             clock: None,
             pauses: Vec::new(),
-            overloads: SortedMap::new(),
             recent_resumes: RecentResumes::All,
             is_bulk_watched: false,
             incompatible_kinds: SortedSet::new(),
@@ -262,7 +269,6 @@ impl Link {
             inbox: Inbox::new(INBOX_CAPACITY, INBOX_CAPACITY),
             is_registered: AtomicBool::new(true),
             state: Mutex::new(state),
-            created_at: now(),
             capacity_freed: Notify::new(),
             waiters: Waiters::default(),
             stalls: Stalls::default(),
@@ -544,14 +550,15 @@ impl Link {
             // All responses arrive over the main connection.
             if carrier == Carrier::Main {
                 fail_requests(std::mem::take(requests), Cause::LinkLost);
+                state.gave_up_at = Some(now());
             }
             true
         })
     }
 
     /// Locks the link's state and calls the closure `change` on it. If the closure ends any messages, this method
-    /// counts their outcomes. After releasing the lock, it wakes the senders that wait for capacity, returns the
-    /// messages' bytes to the budget, and reports the outcomes to their senders.
+    /// counts their outcomes. After releasing the lock, it returns the messages' bytes to the budget, reports the
+    /// outcomes to their senders, and wakes the senders that wait for capacity.
     fn update<R>(&self, core: &Core, change: impl FnOnce(&mut LinkState, &mut EndedMessages) -> R) -> R {
         let mut ended = EndedMessages::new();
         let mut state = self.lock();
@@ -563,13 +570,14 @@ impl Link {
         let totals = state.count_ended(&ended);
         drop(state);
 
-        if must_wake_senders {
-            self.capacity_freed.notify_waiters();
-        }
         if !ended.is_empty() {
             self.budget.release(totals.budget_bytes);
             core.counters.delivered(totals.delivered_by_lane);
             self.report_outcomes(core, ended);
+        }
+        // A waiting sender is woken last, so that it learns of the failure of its earlier messages.
+        if must_wake_senders {
+            self.capacity_freed.notify_waiters();
         }
         result
     }
@@ -623,6 +631,7 @@ impl Link {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use memberlist_protocol::wire::handler_name::HandlerName;
 
     use super::*;
     use crate::messaging::handlers::tests::{node, simulate};

@@ -4,31 +4,28 @@
 //! In this module, a `kind` is a [`HandlerName`] in its wire form, so each numbered handler is paused separately.
 
 use std::sync::MutexGuard;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use memberlist_protocol::internal::SortedSet;
 use memberlist_protocol::link::Carrier;
 use memberlist_protocol::wire::handler_name::HandlerName;
 
 use super::{Link, LinkState};
-use crate::messaging::send_queues::message::{MessageKind, OutboundMessage};
+use crate::messaging::send_queues::losses::HANDLER_STUCK;
 use crate::public_types::Cause;
-use crate::runtime::overload::{Overload, RequestTimes};
-use crate::runtime::{Core, now};
+use crate::runtime::Core;
 
 /// Maximum number of message kinds that a peer can pause at the same time. If the peer asks to pause more
 /// kinds, this node keeps sending them. The peer then rejects any messages that do not fit into its handlers'
 /// queues.
 const MAX_PAUSED: usize = 1024;
 
-/// Under overload, a request may wait in this queue for a third of its timeout. It may wait for another third at the
-/// peer, which leaves the last third to its handler.
-const WAIT_DIVISOR: u32 = 3;
-
 pub(super) struct Pause {
     kind: Box<str>,
     /// The time of the latest pause frame. The peer repeats that frame while its handler makes progress.
     renewed_at: Instant,
+    /// The latest time at which the handler's messages have failed, unless it has made progress since.
+    failed_at: Option<Instant>,
 }
 
 /// The kinds that have been resumed since the bulk connection began to write its latest batch of messages. A pause for
@@ -58,19 +55,14 @@ impl RecentResumes {
     }
 }
 
-/// Returns whether a message is addressed to `handler`. A broadcast never is.
-fn is_for_handler(message: MessageKind, handler: HandlerName<'_>) -> bool {
-    matches!(message, MessageKind::Tell(target) | MessageKind::Ask(target, _) if target == handler)
-}
-
 impl LinkState {
     #[inline]
-    pub(super) fn is_paused(&self, message: MessageKind) -> bool {
-        self.pauses.iter().any(|pause| is_for_handler(message, HandlerName::read(&pause.kind)))
+    pub(super) fn is_paused(&self, handler: HandlerName<'_>) -> bool {
+        self.pauses.iter().any(|pause| HandlerName::read(&pause.kind) == handler)
     }
 
-    pub(super) fn is_handler_paused(&self, handler: HandlerName<'static>) -> bool {
-        self.is_paused(MessageKind::Tell(handler))
+    fn failed_at(&self, handler: HandlerName<'_>) -> Option<Instant> {
+        self.pauses.iter().find(|pause| HandlerName::read(&pause.kind) == handler)?.failed_at
     }
 
     /// Resumes sending all paused message kinds. A pause lasts only as long as its connection, because the
@@ -79,12 +71,21 @@ impl LinkState {
         self.recent_resumes = RecentResumes::All;
         if !self.pauses.is_empty() {
             self.pauses.clear();
-            self.queue.resume(|_| true);
+            self.queue.resume(|outbound| !self.lane_order.holds(outbound));
             self.wake_all_tasks();
         }
     }
 
-    fn wake_all_tasks(&mut self) {
+    /// Releases the messages for `handler` that wait neither for a resume nor for a message on another lane.
+    pub(super) fn release(&mut self, handler: HandlerName<'_>) {
+        if self.is_paused(handler) {
+            return;
+        }
+        self.queue.resume(|outbound| outbound.kind.handler() == handler && !self.lane_order.holds(outbound));
+        self.wake_all_tasks();
+    }
+
+    pub(super) fn wake_all_tasks(&mut self) {
         for connection in &mut self.connections {
             if let Some(waker) = connection.waker.take() {
                 waker.wake();
@@ -94,21 +95,6 @@ impl LinkState {
 }
 
 impl Link {
-    /// Returns the milliseconds from the link's creation until `time`, modulo 49 days. This compact timestamp is small
-    /// enough to store with each message.
-    pub(super) fn timestamp(&self, time: Instant) -> u32 {
-        time.saturating_duration_since(self.created_at).as_millis() as u32
-    }
-
-    /// Returns how long flow control has held back a message, if it has.
-    fn time_paused(&self, outbound: &OutboundMessage, now: Instant) -> Option<Duration> {
-        let paused_since = outbound.paused_since?;
-        // The difference is negative if another thread has queued the message after `now` was read.
-        let signed_millis = self.timestamp(now).wrapping_sub(paused_since).cast_signed();
-        let millis = u64::try_from(signed_millis).unwrap_or(0);
-        Some(Duration::from_millis(millis))
-    }
-
     /// Stops sending messages of `kind` at the peer's request. The messages stay queued until the peer
     /// resumes that kind. They fail if the peer does not repeat the pause for `link_window`.
     pub(crate) fn pause(&self, kind: &str, now: Instant) {
@@ -128,22 +114,16 @@ impl Link {
     fn pause_locked(&self, mut state: MutexGuard<'_, LinkState>, kind: &str, now: Instant) {
         if let Some(pause) = state.pauses.iter_mut().find(|pause| *pause.kind == *kind) {
             pause.renewed_at = now;
+            pause.failed_at = None;
             return;
         }
         if state.pauses.len() >= MAX_PAUSED {
             return;
         }
 
-        state.pauses.push(Pause { kind: kind.into(), renewed_at: now });
-        let timestamp = self.timestamp(now);
+        state.pauses.push(Pause { kind: kind.into(), renewed_at: now, failed_at: None });
         let handler = HandlerName::read(kind);
-        state.queue.pause(|outbound| {
-            let must_wait = is_for_handler(outbound.kind, handler);
-            if must_wait {
-                outbound.paused_since.get_or_insert(timestamp);
-            }
-            must_wait
-        });
+        state.queue.pause(|outbound| outbound.kind.handler() == handler);
 
         // The resume frame will arrive over the main connection.
         self.wake_connection(state, Carrier::Main);
@@ -154,90 +134,39 @@ impl Link {
         let mut state = self.lock();
         state.recent_resumes.add(kind);
         state.pauses.retain(|pause| *pause.kind != *kind);
-
-        let handler = HandlerName::read(kind);
-        state.queue.resume(|outbound| is_for_handler(outbound.kind, handler));
-        state.wake_all_tasks();
+        state.release(HandlerName::read(kind));
     }
 
-    /// Records that a request to `handler` has timed out. If the handler is paused, that is a sign of overload, on
-    /// which [`shed_paused`](Self::shed_paused) acts.
-    pub(crate) fn note_timeout(&self, handler: HandlerName<'static>, timeout: Duration) {
-        let mut state = self.lock();
-        if state.is_handler_paused(handler) {
-            state.overloads.entry(handler).or_default().note_expiry(timeout, now());
-        }
-    }
-
-    /// Fails the paused requests that an overloaded handler would get too late. Call this before a resume. The peer
-    /// cannot drop these requests itself, because it does not know how long they have waited here.
-    pub(crate) fn shed_paused(&self, core: &Core, kind: &str) {
-        let handler = HandlerName::read(kind);
-        let now = now();
-        self.update(core, |state, ended| {
-            let entry = state.overloads.iter_mut().find(|(overloaded, _)| **overloaded == handler);
-            let Some((_, overload)) = entry else { return };
-
-            // Select the late requests. Each of them counts as a further sign of overload, and any other paused request
-            // remains as a backlog.
-            let mut has_backlog = false;
-            let select_and_count_late = |_lane, outbound: &OutboundMessage| {
-                let Some(times) = self.paused_request_times(outbound, handler, now) else { return false };
-                let is_late = overload.start_by(times, WAIT_DIVISOR, now) <= now;
-                if is_late {
-                    overload.note_expiry(times.timeout(), now);
-                } else {
-                    has_backlog = true;
-                }
-                is_late
-            };
-            state.queue.take_back(select_and_count_late, |lane, outbound| {
-                ended.push(outbound.never_sent(lane, Cause::Expired));
-            });
-
-            // The overload is over once no paused request remains.
-            if !has_backlog {
-                *overload = Overload::default();
-            }
-        });
-    }
-
-    /// If the message is a paused request to `handler`, returns the start of its pause and its deadline.
-    fn paused_request_times(
-        &self,
-        outbound: &OutboundMessage,
-        handler: HandlerName<'_>,
-        now: Instant,
-    ) -> Option<RequestTimes> {
-        let MessageKind::Ask(target, deadline) = outbound.kind else { return None };
-        if target != handler {
-            return None;
-        }
-        let time_paused = self.time_paused(outbound, now)?;
-        Some(RequestTimes { queued_at: now - time_paused, deadline })
-    }
-
-    /// Fails the paused messages that have waited for `link_window` while their handler made no progress. The pauses
-    /// themselves remain. Also forgets the overloads that are over.
+    /// Fails the messages of the paused handlers that have made no progress for `link_window`. The pauses remain.
     pub(crate) fn fail_stuck_messages(&self, core: &Core, now: Instant) {
-        let window = core.config.link_window;
         self.update(core, |state, ended| {
-            state.overloads.retain(|_, overload| overload.is_active(now));
+            let mut stuck_handlers = SortedSet::new();
+            for Pause { kind, renewed_at, failed_at } in &mut state.pauses {
+                if *renewed_at + core.config.link_window <= now {
+                    *failed_at = Some(now);
+                    stuck_handlers.insert(HandlerName::read(kind));
+                }
+            }
 
-            let stuck_handlers: SortedSet<_> = state
-                .pauses
-                .iter()
-                .filter(|pause| pause.renewed_at + window <= now)
-                .map(|pause| HandlerName::read(&pause.kind))
-                .collect();
-            let has_waited_too_long = |_lane, outbound: &OutboundMessage| {
-                stuck_handlers.contains(&outbound.kind.handler())
-                    && self.time_paused(outbound, now).is_some_and(|time_paused| time_paused >= window)
-            };
-            state.queue.take_back(has_waited_too_long, |lane, outbound| {
-                ended.push(outbound.never_sent(lane, Cause::Busy));
-            });
+            state.queue.take_back(
+                |_lane, outbound| stuck_handlers.contains(&outbound.kind.handler()),
+                |lane, outbound| ended.push(outbound.never_sent(lane, Cause::Busy)),
+            );
         });
+    }
+
+    /// Returns the reason if the waiting messages for `handler` have failed since `time`.
+    pub(crate) fn failure_since(&self, handler: HandlerName<'_>, time: Instant) -> Option<&'static str> {
+        let state = self.lock();
+        if state.gave_up_at > Some(time) {
+            return Some("the peer could not be reached for link_window");
+        }
+
+        (state.failed_at(handler) > Some(time)).then_some(HANDLER_STUCK)
+    }
+
+    pub(crate) fn is_stuck(&self, handler: HandlerName<'_>) -> bool {
+        self.lock().failed_at(handler).is_some()
     }
 }
 
@@ -248,7 +177,9 @@ mod tests {
     use memberlist_protocol::membership::NodeId;
 
     use super::*;
+    use crate::messaging::send_queues::MessageKind;
     use crate::messaging::send_queues::budget::QueueBudget;
+    use crate::runtime::now;
 
     #[test]
     fn pause_from_the_bulk_connection_applies_unless_a_resume_has_overtaken_it() {
@@ -259,7 +190,7 @@ mod tests {
             link.begin_bulk_batch(blob);
             during_batch(&link);
             link.pause_unless_resumed("blob/1", now());
-            link.lock().is_paused(blob)
+            link.lock().is_paused(blob.handler())
         };
 
         assert!(is_paused_after(|_| {}));

@@ -328,17 +328,13 @@ fn log_mismatch(core: &Core, peer: &NodeId, sent: &Schema, served: &MessageType,
 #[derive(Default)]
 pub(crate) struct LoggedMismatches {
     /// The table from which `doctor` reports a mismatch after its one log line.
-    recent: Arc<TypeMismatches>,
+    pub(crate) recent: Arc<TypeMismatches>,
     by_peer_and_kind: Mutex<SortedSet<(NodeId, &'static str)>>,
     /// The served types for which a type with another path has arrived.
     other_paths: Mutex<SortedSet<TypeId>>,
 }
 
 impl LoggedMismatches {
-    pub(crate) fn new(recent: Arc<TypeMismatches>) -> Self {
-        Self { recent, ..Self::default() }
-    }
-
     /// Logs the result of comparing two types, unless they are the same or the result has been logged before.
     fn log_once(
         &self,

@@ -2,26 +2,26 @@
 //!
 //! Under a lasting overload, the oldest request in a queue is always about to expire. A handler that took that
 //! request would be busy all the time, and answer nothing in time. After a request has expired, the handler therefore
-//! counts as overloaded for a while, and a request may then spend only a fraction of its timeout in the queue.
+//! counts as overloaded for a while, and a request may then spend only half of its timeout in the queue.
 
 use std::time::{Duration, Instant};
 
 /// The time at which a request entered a queue, and its deadline.
 #[derive(Clone, Copy)]
-pub(crate) struct RequestTimes {
-    pub(crate) queued_at: Instant,
-    pub(crate) deadline: Instant,
+pub(super) struct RequestTimes {
+    pub(super) queued_at: Instant,
+    pub(super) deadline: Instant,
 }
 
 impl RequestTimes {
-    pub(crate) fn timeout(self) -> Duration {
+    pub(super) fn timeout(self) -> Duration {
         self.deadline.saturating_duration_since(self.queued_at)
     }
 }
 
 /// The overload of one handler. It lasts for one timeout after the latest expiry.
 #[derive(Default)]
-pub(crate) struct Overload {
+pub(super) struct Overload {
     ends_at: Option<Instant>,
     /// The timeout of the request that has expired.
     expired_timeout: Duration,
@@ -29,7 +29,7 @@ pub(crate) struct Overload {
 
 impl Overload {
     /// Records that a request with this `timeout` has expired, which starts or prolongs the overload.
-    pub(crate) fn note_expiry(&mut self, timeout: Duration, now: Instant) {
+    pub(super) fn note_expiry(&mut self, timeout: Duration, now: Instant) {
         let Some(ends_at) = now.checked_add(timeout) else { return };
         let is_later = self.ends_at.is_none_or(|current_end| ends_at > current_end);
         if is_later {
@@ -38,23 +38,21 @@ impl Overload {
     }
 
     #[inline]
-    pub(crate) fn is_active(&self, now: Instant) -> bool {
+    pub(super) fn is_active(&self, now: Instant) -> bool {
         self.ends_at.is_some_and(|ends_at| now < ends_at)
     }
 
     /// Returns the time by which a request must leave its queue. Without an overload, that is the request's deadline.
-    /// During an overload, the request may spend only `1 / divisor` of its timeout in the queue.
+    /// During an overload, the request may spend only half of its timeout in the queue.
     #[inline]
-    pub(crate) fn start_by(&self, request: RequestTimes, divisor: u32, now: Instant) -> Instant {
+    pub(super) fn start_by(&self, request: RequestTimes, now: Instant) -> Instant {
         if !self.is_active(now) {
             return request.deadline;
         }
 
         // The expiry of a short timeout must not cost a request with a long timeout much of its time.
         let timeout = self.expired_timeout.min(request.timeout());
-        let time_for_queue = timeout / divisor;
-        let time_for_handler = timeout - time_for_queue;
-        request.deadline - time_for_handler
+        request.deadline - timeout / 2
     }
 }
 
@@ -73,7 +71,7 @@ mod tests {
         let longest_wait = |queued_after, timeout| {
             let queued_at = start + secs(queued_after);
             let request = RequestTimes { queued_at, deadline: queued_at + secs(timeout) };
-            let start_by = overload.start_by(request, 2, queued_at);
+            let start_by = overload.start_by(request, queued_at);
             (start_by - queued_at).as_secs()
         };
         assert_eq!([4, 10, 100].map(|timeout| longest_wait(9, timeout)), [2, 5, 95]);
