@@ -1,4 +1,4 @@
-//! Compares the remote run of a step with its local run. Comments name the excuses that `mod.rs` lists.
+//! Compares the remote run of a step with its local run. Comments name the rules whose excuses `mod.rs` lists.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use actix_memberlist::{AskError, Cause, Config, NotSent, SendError};
 use memberlist_tests::campaign::Findings;
 use memberlist_tests::{ms, secs};
 
-use super::handlers::{HandlerKind, WINDOW};
+use super::handlers::{FAR_BEHIND, FAR_BEHIND_BYTES, HandlerKind};
 use super::loads::{Call, Record};
 use super::plan::{AtStop, Event, LOAD_TIMEOUTS, Load, Plan, Route, Step};
 
@@ -14,29 +14,53 @@ use super::plan::{AtStop, Event, LOAD_TIMEOUTS, Load, Plan, Route, Step};
 pub enum Check {
     /// Each message and each response arrives with exactly the bytes that were sent.
     Contents,
+    /// No job starts twice, or after an error that says that it will never start.
+    AtMostOnce,
+    /// No request starts after its timeout.
+    ExpiredIsSkipped,
+    /// A handler runs as many requests concurrently as it does locally.
+    Concurrency,
     /// A request that succeeds locally with time to spare also succeeds remotely.
     RequestSucceeds,
     /// A sender that waits for capacity loses nothing.
     BackfillSucceeds,
+    /// A sender that ignores each `Sent` gets an error before it has lost more than one queue of messages.
+    FeedEnds,
     /// Each upload and its response arrive, with exactly the bytes that were sent.
     UploadSucceeds,
     /// After a stall or an overload, failures end at most one timeout later than they do locally.
     Recovery,
     /// An overloaded handler answers as many requests as it does locally, or 80 % of its capacity if it is concurrent.
     Goodput,
-    /// An overload does not pile up work in the handler.
-    BoundedWork,
     AcceptedIsHandled,
     /// A loss is logged, and the loss of an accepted message is also in the `LeaveReport`.
     LossIsReported,
+    /// The jobs of a sender start in order, whatever their sizes.
     Order,
+    /// A request does not pass the earlier jobs of its sender.
+    OrderAcrossTypes,
 }
 
-pub const SITUATIONS: [&str; 4] = [RECOVERY, OVERLOAD, LARGE_RESPONSES, LOSS_IN_SHUTDOWN];
+pub const SITUATIONS: [&str; 9] = [
+    RECOVERY,
+    OVERLOAD,
+    LARGE_RESPONSES,
+    LOSS_IN_SHUTDOWN,
+    FORWARDING,
+    BARRIER,
+    MIXED_SIZES,
+    LONG_RESPONSES,
+    INTERRUPTED_FEED,
+];
 const RECOVERY: &str = "recovery from timeouts";
 const OVERLOAD: &str = "overload of a concurrent handler";
 const LARGE_RESPONSES: &str = "responses that exceed their queue";
 const LOSS_IN_SHUTDOWN: &str = "loss in a shutdown";
+const FORWARDING: &str = "handler that forwards its own type";
+const BARRIER: &str = "request after many sends";
+const MIXED_SIZES: &str = "mixed sizes within one type";
+const LONG_RESPONSES: &str = "hundreds of concurrent long responses";
+const INTERRUPTED_FEED: &str = "consumer that leaves during a feed";
 
 /// Lower bounds for the speed of the in-memory network.
 const ROUND_TRIP: Duration = ms(20);
@@ -50,6 +74,9 @@ const CLOCK_DRIFT_DIVISOR: u32 = 1000;
 
 /// A keyed host refuses a queued request this long before its deadline, so that the refusal arrives in time.
 const KEYED_MARGIN: Duration = ms(100);
+
+/// The size of the pending requests that one keyed actor gets.
+const KEYED_BYTES: usize = 16 << 20;
 
 const STUCK_AFTER: Duration = secs(30);
 const TIME_FOR_BACKLOG: Duration = secs(21);
@@ -70,13 +97,56 @@ impl Comparison<'_> {
                 self.check_successes(Check::BackfillSucceeds, |_, _| true, findings);
                 self.check_accepted(findings);
             }
+            Load::Feed { .. } => self.check_feed(findings),
+            Load::Barrier { count, awaits_sent } => {
+                self.check_successes(Check::BackfillSucceeds, |_, _| true, findings);
+                self.check_barriers(count, awaits_sent, findings);
+            }
         }
+        findings.count(FORWARDING, usize::from(self.step.forwards));
+        self.check_starts(findings);
         self.check_order(findings);
         self.check_contents(findings);
 
         if let Some(failure) = self.remote.uploads.iter().find(|result| result.is_err()) {
             findings.fail(Check::UploadSucceeds, || format!("{failure:?}"));
         }
+    }
+
+    fn check_starts(&self, findings: &mut Findings) {
+        let Record { calls, work, began, .. } = self.remote;
+        if work.started.len() > work.start_times.len() {
+            findings.fail(Check::AtMostOnce, || "a job has started twice".to_owned());
+        }
+
+        // A forwarded request has a timeout of its own.
+        let has_deadlines = self.has_requests() && !self.step.forwards;
+        for (&number, &start_time) in &work.start_times {
+            let call = &calls[number];
+            let describe = || format!("job {number} has started after {:?}: {call:?}", start_time - *began);
+            if call.result.as_ref().is_err_and(|error| !error.is_outcome_unknown()) {
+                return findings.fail(Check::AtMostOnce, describe);
+            }
+            // The caller's timer may round the time of the call up to a millisecond.
+            if has_deadlines && start_time > *began + call.at + self.step.timeout + ms(1) {
+                return findings.fail(Check::ExpiredIsSkipped, describe);
+            }
+        }
+    }
+
+    fn has_requests(&self) -> bool {
+        matches!(self.step.load, Load::OpenLoop { .. } | Load::Burst { .. })
+    }
+
+    /// Rule 5.
+    fn skips_early(&self) -> bool {
+        !self.plan.handler.is_actor() || self.plan.route == Route::Keyed
+    }
+
+    /// Returns the latency up to which a request must succeed.
+    fn usable_time(&self) -> Duration {
+        let timeout = self.step.timeout;
+        if self.skips_early() { timeout / 2 } else { timeout - timeout / CLOCK_DRIFT_DIVISOR }
     }
 
     fn check_contents(&self, findings: &mut Findings) {
@@ -115,7 +185,7 @@ impl Comparison<'_> {
         }
     }
 
-    /// Stopping. The senders keep the address of the first registration of a name.
+    /// Rule 1. The senders keep the address of the first registration of a name.
     fn is_refused_by_stop(&self, error: &AskError) -> bool {
         let has_stopped = match self.step.event {
             Event::DropGuard | Event::Shutdown(_) => true,
@@ -130,11 +200,10 @@ impl Comparison<'_> {
     fn is_at_limit(&self, error: &AskError) -> bool {
         let Step { request_size, service_time, .. } = *self.step;
         match error {
-            // Full queues.
+            // Rule 4.
             AskError::Send(SendError::Full) => {
                 self.remote.calls.len() * request_size > Config::lan().peer_queue_bytes
             }
-            // Stuck handlers.
             AskError::NotSent(NotSent::Never(Cause::Busy)) => self.step.stall() + service_time >= STUCK_AFTER,
             _ => false,
         }
@@ -142,24 +211,41 @@ impl Comparison<'_> {
 
     fn check_burst(&self, count: usize, findings: &mut Findings) {
         let step = self.step;
-        // Transfer.
+        // Rule 1.
         let bytes = count * (step.request_size + step.response_size);
         let transfer = ROUND_TRIP + Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND);
 
         let has_time_to_spare = |number: usize, local: &Call| {
-            // Concurrency, and cancellation. The requests of other senders may all arrive first.
+            // Rules 3 and 5. The requests of other senders may all arrive first.
             let has_fixed_place = self.plan.senders == 1 && self.plan.route != Route::Keyed;
             let ahead = if has_fixed_place { number } else { count };
-            let turns = 1 + ahead / self.plan.handler.concurrency_for(step.request_size);
+            let turns =
+                1 + ahead / self.plan.handler.concurrency_within(FAR_BEHIND_BYTES / 2, step.request_size);
             let latency = local.latency.max(step.service_time * turns as u32 + step.stall());
-            // Overload.
-            latency + transfer < step.timeout / 2
+            latency + transfer < self.usable_time()
         };
         self.check_successes(Check::RequestSucceeds, has_time_to_spare, findings);
+
+        if step.service_time > transfer && step.event == Event::None {
+            self.check_concurrency(findings);
+        }
 
         let answered = self.remote.calls.iter().filter(|call| call.result.is_ok()).count();
         let bytes_per_sender = answered * step.response_size / self.plan.senders;
         findings.count(LARGE_RESPONSES, usize::from(bytes_per_sender > Config::lan().peer_queue_bytes));
+    }
+
+    fn check_concurrency(&self, findings: &mut Findings) {
+        // Rule 3.
+        let max_bytes = if self.plan.route == Route::Keyed { KEYED_BYTES } else { FAR_BEHIND_BYTES };
+        let max_running = self.plan.handler.concurrency_within(max_bytes, self.step.request_size);
+        let expected = self.local.work.max_running.min(max_running);
+        findings.count(LONG_RESPONSES, usize::from(expected >= 200));
+
+        let running = self.remote.work.max_running;
+        if running < expected {
+            findings.fail(Check::Concurrency, || format!("{running} ran concurrently instead of {expected}"));
+        }
     }
 
     fn check_open_loop(&self, percent: u32, findings: &mut Findings) {
@@ -172,13 +258,12 @@ impl Comparison<'_> {
         };
 
         let has_time_to_spare = |_, local: &Call| {
-            // Concurrency: a backlog remains for up to half a timeout.
-            let backlog = disturbance.start..disturbance.end + step.timeout / 2;
-            let may_wait = self.plan.handler.concurrency() == WINDOW && backlog.contains(&local.at);
-            // Transfer: the request can arrive after the stall has begun.
+            // Rule 1: the request can arrive after the stall has begun.
             let is_in_transit = local.at.abs_diff(step.event_at) <= ROUND_TRIP;
-            // Overload.
-            !may_wait && !is_in_transit && local.latency + ROUND_TRIP < step.timeout / 2
+            // Rule 1: so can a request ahead of it in a backlog, which is then handled instead of skipped.
+            let displacement =
+                if self.plan.handler.is_unlimited() { Duration::ZERO } else { step.service_time };
+            !is_in_transit && local.latency + ROUND_TRIP + displacement < self.usable_time()
         };
         self.check_successes(Check::RequestSucceeds, has_time_to_spare, findings);
 
@@ -200,15 +285,13 @@ impl Comparison<'_> {
         };
 
         let concurrency = self.plan.handler.concurrency();
+        let is_pool = matches!(self.plan.handler, HandlerKind::ConcurrentFunction(_));
         let is_keyed = self.plan.route == Route::Keyed;
-        let expected = if concurrency > 1 && service_time <= timeout / 4 {
+        let expected = if is_pool && service_time <= timeout / 4 {
             findings.count(OVERLOAD, 1);
             (0.8 * concurrency as f64 * duration.div_duration_f64(service_time)) as usize
-        } else if concurrency == WINDOW && !is_keyed {
-            // Concurrency: only the requests that need not wait are certain to have enough time.
-            WINDOW
         } else {
-            // Transfer. The handler never makes up for the time that the first request has needed to open its link.
+            // Rule 1. The handler never makes up for the time that the first request has needed to open its link.
             let key_exchange = if self.plan.connections.has_key { KEY_EXCHANGE } else { Duration::ZERO };
             let spare_time = ROUND_TRIP + key_exchange + timeout / CLOCK_DRIFT_DIVISOR;
             answered(self.local, if is_keyed { spare_time + KEYED_MARGIN } else { spare_time })
@@ -218,11 +301,35 @@ impl Comparison<'_> {
             findings
                 .fail(Check::Goodput, || format!("{remote} requests were answered instead of {expected}"));
         }
+    }
 
-        // An expired request may still be running when the next request takes its place.
-        let running = self.remote.work.max_running;
-        if running > 2 * WINDOW && !is_keyed {
-            findings.fail(Check::BoundedWork, || format!("{running} requests ran concurrently"));
+    fn check_feed(&self, findings: &mut Findings) {
+        let Record { calls, work, leave, .. } = self.remote;
+        let queued = calls.iter().enumerate().filter(|(_, call)| call.result.is_ok());
+        let lost = queued.filter(|(number, _)| !work.finished.contains(number)).count();
+        findings.count(INTERRUPTED_FEED, usize::from(calls.iter().any(|call| call.result.is_err())));
+
+        let reported = leave.as_ref().map_or(0, |leave| leave.unhandled as usize);
+        if lost > reported + self.plan.senders * Config::lan().peer_queue_depth {
+            findings.fail(Check::FeedEnds, || format!("{lost} messages were lost without an error"));
+        }
+    }
+
+    fn check_barriers(&self, count: usize, awaits_sent: bool, findings: &mut Findings) {
+        // Rule 2.
+        if count >= FAR_BEHIND && !awaits_sent {
+            return;
+        }
+        findings.count(BARRIER, 1);
+
+        let senders = self.plan.senders;
+        for (sender, response) in self.remote.barriers.iter().enumerate() {
+            let is_own = |number: &&usize| *number % senders == sender;
+            let seen = response.as_ref().map(|started| started.iter().filter(is_own).count());
+            let sent = (sender..count).step_by(senders).len();
+            if seen != Ok(sent) {
+                findings.fail(Check::OrderAcrossTypes, || format!("a request saw {seen:?} of {sent} jobs"));
+            }
         }
     }
 
@@ -234,7 +341,7 @@ impl Comparison<'_> {
             return;
         }
 
-        // Stopping. A local actor that stops also loses its mailbox.
+        // Rule 1. A local actor that stops also loses its mailbox.
         let has_stopped = self.step.event == Event::Shutdown(AtStop::DropReceiver);
         if !has_stopped && *event_duration < TIME_FOR_BACKLOG {
             return findings.fail(Check::AcceptedIsHandled, || format!("{lost} accepted messages were lost"));
@@ -252,10 +359,13 @@ impl Comparison<'_> {
     fn check_order(&self, findings: &mut Findings) {
         let is_unordered = self.plan.route == Route::Keyed
             || self.step.event == Event::ReplaceHandler
+            || self.step.forwards
             || matches!(self.plan.handler, HandlerKind::ConcurrentFunction(_));
         if is_unordered {
             return;
         }
+
+        findings.count(MIXED_SIZES, usize::from(self.step.large_one_in.is_some()));
 
         let mut latest = vec![None; self.plan.senders];
         for &number in &self.remote.work.started {

@@ -1,8 +1,8 @@
 //! Every kind of handler, all doing the same work.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
 
 use actix::dev::{MessageResponse, OneshotSender};
 use actix::prelude::*;
@@ -13,9 +13,15 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// The number of messages that a node passes to a handler at a time, and their size.
-pub const WINDOW: usize = 64;
-const WINDOW_BYTES: usize = 4 << 20;
+use super::plan::Step;
+use super::site::Target;
+
+/// The number of unfinished one-way messages at which a handler is far behind, and the size of all its messages.
+pub const FAR_BEHIND: usize = 1024;
+pub const FAR_BEHIND_BYTES: usize = 32 << 20;
+
+/// The concurrency from which the rates of the loads are computed, for a handler that has no limit.
+const NOMINAL_CONCURRENCY: usize = 100;
 
 /// An upper bound for the fields of a [`Job`] other than its payload.
 const HEADER_BYTES: usize = 32;
@@ -25,13 +31,21 @@ const HEADER_BYTES: usize = 32;
 pub struct Job {
     pub number: usize,
     pub payload: Bytes,
+    /// Whether the handler passes the job on to itself, as a shard does for a key that another shard owns.
+    pub must_forward: bool,
 }
 
 impl Job {
-    pub fn new(number: usize, size: usize) -> Self {
-        Self { number, payload: Part::Message.contents(number, size) }
+    pub fn new(number: usize, step: &Step) -> Self {
+        let payload = Part::Message.contents(number, step.size_of(number));
+        Self { number, payload, must_forward: step.forwards }
     }
 }
+
+/// Asks an actor for the numbers of the jobs that it has started.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "Vec<usize>")]
+pub struct ListStarted;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HandlerKind {
@@ -53,7 +67,7 @@ impl HandlerKind {
         Self::Atomic,
         Self::Function,
         Self::ConcurrentFunction(8),
-        Self::ConcurrentFunction(1000),
+        Self::ConcurrentFunction(NOMINAL_CONCURRENCY),
         Self::Channel,
     ];
 
@@ -61,32 +75,51 @@ impl HandlerKind {
         matches!(self, Self::Synchronous | Self::Future | Self::ActorFuture | Self::Atomic)
     }
 
-    /// Returns the number of small messages from peers on which the handler works at a time.
+    /// Returns the number of local messages on which the handler works at a time.
     pub fn concurrency(self) -> usize {
         match self {
-            Self::Future | Self::ActorFuture => WINDOW,
-            Self::ConcurrentFunction(limit) => limit.min(WINDOW),
+            Self::Future | Self::ActorFuture => usize::MAX,
+            Self::ConcurrentFunction(limit) => limit,
             Self::Synchronous | Self::Atomic | Self::Function | Self::Channel => 1,
         }
     }
 
-    pub fn concurrency_for(self, payload_size: usize) -> usize {
-        (WINDOW_BYTES / (payload_size + HEADER_BYTES)).clamp(1, self.concurrency())
+    pub fn is_unlimited(self) -> bool {
+        self.concurrency() == usize::MAX
+    }
+
+    pub fn nominal_concurrency(self) -> usize {
+        self.concurrency().min(NOMINAL_CONCURRENCY)
+    }
+
+    /// Returns the number of messages on which the handler works at a time, if their total size is at most `max_bytes`.
+    pub fn concurrency_within(self, max_bytes: usize, payload_size: usize) -> usize {
+        (max_bytes / (payload_size + HEADER_BYTES)).clamp(1, self.concurrency())
     }
 }
 
 /// The settings of the current step, and the work that the handlers have done in it.
 #[derive(Clone, Default)]
 pub struct Work {
-    pub service_time: Duration,
-    pub request_size: usize,
-    pub response_size: usize,
+    pub step: Step,
+    /// The handler's own address, to which it forwards jobs.
+    pub own_address: Option<Arc<Target>>,
     pub stalled_until: Option<Instant>,
     pub started: Vec<usize>,
+    pub start_times: BTreeMap<usize, Instant>,
     pub finished: BTreeSet<usize>,
     pub max_running: usize,
     /// The differences between the jobs that were sent and those that have arrived.
     pub corruptions: Vec<String>,
+}
+
+/// A running handler.
+pub struct Handlers {
+    pub jobs: Recipient<Job>,
+    /// Only an actor handles a second type.
+    pub lists: Option<Recipient<ListStarted>>,
+    /// The task that owns the receiver of a channel.
+    pub receiver: Option<JoinHandle<()>>,
 }
 
 #[derive(Clone)]
@@ -104,12 +137,12 @@ impl Worker {
         self.work.lock().expect("no handler should panic")
     }
 
-    /// Starts a handler. For a channel, also returns the task that owns the receiver.
-    pub fn start_handler(self) -> (Recipient<Job>, Option<JoinHandle<()>>) {
+    pub fn start_handler(self) -> Handlers {
+        let function = |jobs| Handlers { jobs, lists: None, receiver: None };
         match self.kind {
-            HandlerKind::Function => (handler_fn(async move |job| self.begin(&job).await), None),
+            HandlerKind::Function => function(handler_fn(async move |job| self.begin(&job).await)),
             HandlerKind::ConcurrentFunction(limit) => {
-                (concurrent_handler_fn(limit, async move |job| self.begin(&job).await), None)
+                function(concurrent_handler_fn(limit, async move |job| self.begin(&job).await))
             }
             HandlerKind::Channel => {
                 let (recipient, mut jobs) = channel::<Job>();
@@ -118,23 +151,41 @@ impl Worker {
                         responder.send(self.begin(&job).await);
                     }
                 });
-                (recipient, Some(receiver))
+                Handlers { receiver: Some(receiver), ..function(recipient) }
             }
-            _ => (self.start().recipient(), None),
+            _ => {
+                let actor = self.start();
+                Handlers { lists: Some(actor.clone().recipient()), ..function(actor.recipient()) }
+            }
+        }
+    }
+
+    /// Passes a job on to the handler's own address. If that fails, the job's caller times out.
+    fn forward(&self, job: Job) -> impl Future<Output = Bytes> + use<> {
+        let work = self.work();
+        let target = work.own_address.clone().expect("the step should forward");
+        let timeout = work.step.timeout;
+        async move {
+            match target.ask(Job { must_forward: false, ..job }, timeout).await {
+                Ok(response) => response,
+                Err(_) => pending().await,
+            }
         }
     }
 
     fn begin(&self, job: &Job) -> impl Future<Output = Bytes> + Send + use<> {
         let mut work = self.work();
-        if let Err(difference) = Part::Message.check(job.number, work.request_size, &job.payload) {
+        if let Err(difference) = Part::Message.check(job.number, work.step.size_of(job.number), &job.payload)
+        {
             work.corruptions.push(difference);
         }
         work.started.push(job.number);
+        work.start_times.insert(job.number, Instant::now());
         work.max_running = work.max_running.max(work.started.len() - work.finished.len());
 
         let stalled_until = work.stalled_until.filter(|until| *until > Instant::now());
-        let is_instant = self.kind == HandlerKind::Synchronous || work.service_time.is_zero();
-        let service_time = work.service_time;
+        let is_instant = self.kind == HandlerKind::Synchronous || work.step.service_time.is_zero();
+        let service_time = work.step.service_time;
         let number = job.number;
         let worker = self.clone();
         async move {
@@ -151,7 +202,7 @@ impl Worker {
     fn finish(&self, number: usize) -> Bytes {
         let mut work = self.work();
         work.finished.insert(number);
-        Part::Response.contents(number, work.response_size)
+        Part::Response.contents(number, work.step.response_size)
     }
 }
 
@@ -163,6 +214,10 @@ impl Handler<Job> for Worker {
     type Result = AnyResponse;
 
     fn handle(&mut self, job: Job, _: &mut Context<Self>) -> AnyResponse {
+        if job.must_forward {
+            return AnyResponse::new(Box::pin(self.forward(job)) as ResponseFuture<_>);
+        }
+
         let work = self.begin(&job);
         let is_stalled = self.work().stalled_until > Some(Instant::now());
         match self.kind {
@@ -173,6 +228,14 @@ impl Handler<Job> for Worker {
             HandlerKind::ActorFuture => AnyResponse::new(work.into_actor(self).boxed_local()),
             _ => AnyResponse::new(AtomicResponse::new(work.into_actor(self).boxed_local())),
         }
+    }
+}
+
+impl Handler<ListStarted> for Worker {
+    type Result = Vec<usize>;
+
+    fn handle(&mut self, _: ListStarted, _: &mut Context<Self>) -> Vec<usize> {
+        self.work().started.clone()
     }
 }
 

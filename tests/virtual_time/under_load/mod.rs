@@ -5,17 +5,18 @@
 //!
 //! # Excuses
 //!
-//! These are the differences in "How a remote actor differs" in `docs/messages.md`, under the same names.
+//! These come from the five rules in `docs/messages.md`, and from the rare cases in the reference of `Cluster::serve`.
 //!
-//! - **Transfer:** a call needs time for its bytes, for the large messages ahead of it, and to open its link. Its
-//!   deadline is about 0.1 % earlier.
-//! - **Concurrency:** a handler gets 64 messages or 4 MiB at a time.
-//! - **Full queues:** a call that does not wait fails if its queue is full.
-//! - **Overload:** while requests expire, a request that has waited for half of its time is dropped.
-//! - **Stuck handlers:** waiting messages fail if their handler finishes nothing for 30 s.
-//! - **Cancellation:** a request is handled although its caller has given up.
-//! - **Order:** it is checked only among messages of one type and size.
-//! - **Stopping:** a node without a handler refuses messages, and a shutdown abandons its backlog after 21 s.
+//! 1. A call needs time for its bytes, for the large messages ahead of it, and to open its link. It fails once its
+//!    handler is gone, and a shutdown reports the backlog that it abandons.
+//! 2. Another type can pass a message whose handler is far behind, until its `Sent` has completed. Concurrent large
+//!    requests have no order.
+//! 3. A handler that is far behind gets no further messages until it has finished half of them. Keyed actors have
+//!    their own limits.
+//! 4. A call that does not wait fails if its queue is full. Waiting messages fail if their handler finishes nothing
+//!    for 30 s.
+//! 5. A request is handled although its caller has given up. Its deadline allows for clock drift. Under overload,
+//!    functions, channels and keyed actors skip it earlier.
 
 use memberlist_tests::campaign::{Findings, Script, by_tier, seeds};
 use memberlist_tests::log::Log;

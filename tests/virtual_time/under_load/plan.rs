@@ -6,13 +6,16 @@ use memberlist_tests::campaign::{BufferSize, Connections, Rng, Script, pick};
 use memberlist_tests::{ms, secs};
 use rand::{RngExt, SeedableRng};
 
-use super::handlers::HandlerKind;
+use super::handlers::{FAR_BEHIND, FAR_BEHIND_BYTES, HandlerKind};
 
 /// The number of timeouts for which an open loop has its first rate.
 pub const LOAD_TIMEOUTS: u32 = 5;
 
 /// The largest payload that leaves room for the other fields of a message.
 const MAX_SIZE: usize = (20 << 20) - 100;
+
+/// The size of a payload that needs the connection for large messages.
+const LARGE_SIZE: usize = 70_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Route {
@@ -39,7 +42,11 @@ pub struct Step {
     pub service_time: Duration,
     pub timeout: Duration,
     pub request_size: usize,
+    /// The number of jobs among which one is large, whatever `request_size` is.
+    pub large_one_in: Option<usize>,
     pub response_size: usize,
+    /// Whether the handler forwards each job to itself.
+    pub forwards: bool,
     /// The number of concurrent uploads to another handler on the same node.
     pub uploads: usize,
     pub event: Event,
@@ -52,8 +59,12 @@ pub enum Load {
     OpenLoop { percent: u32 },
     /// Simultaneous requests. With `some_give_up`, every third caller drops its future.
     Burst { count: usize, some_give_up: bool },
-    /// One-way messages from senders that wait for capacity.
+    /// One-way messages from senders that wait for capacity, and then await each `Sent`.
     Backfill { count: usize },
+    /// Like `Backfill`, but the senders drop each `Sent`, and stop at the first error.
+    Feed { count: usize },
+    /// Like `Backfill`, followed by a request of another type. With `awaits_sent`, it follows the last `Sent`.
+    Barrier { count: usize, awaits_sent: bool },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,7 +85,30 @@ pub enum AtStop {
     DropReceiver,
 }
 
+impl Default for Step {
+    fn default() -> Self {
+        Self {
+            load: Load::Backfill { count: 0 },
+            service_time: Duration::ZERO,
+            timeout: secs(60),
+            request_size: 0,
+            large_one_in: None,
+            response_size: 0,
+            forwards: false,
+            uploads: 0,
+            event: Event::None,
+            event_at: ms(100),
+        }
+    }
+}
+
 impl Step {
+    /// Returns the size of a job's payload.
+    pub fn size_of(&self, number: usize) -> usize {
+        let is_large = self.large_one_in.is_some_and(|period| number.is_multiple_of(period));
+        if is_large { LARGE_SIZE } else { self.request_size }
+    }
+
     pub fn stall(&self) -> Duration {
         if let Event::Stall(duration) = self.event { duration } else { Duration::ZERO }
     }
@@ -94,23 +128,23 @@ pub fn draw(seed: u64) -> Script<Plan, Step> {
     let loads = if route == Route::Keyed { &loads[1..] } else { &loads };
     let mut steps: Vec<_> = (0..2).map(|_| pick(&mut rng, loads)(&mut rng, plan)).collect();
     steps.extend((0..2).map(|_| draw_buffer_burst(&mut rng, plan)));
-    if route != Route::Keyed && rng.random() {
-        steps.push(draw_shutdown(&mut rng, plan));
+    if route != Route::Keyed {
+        if handler.is_unlimited() {
+            steps.push(draw_forwarding(&mut rng, plan));
+        }
+        if handler.is_actor() {
+            steps.push(draw_barrier(&mut rng));
+        }
+        if rng.random() {
+            steps
+                .push(pick(&mut rng, &[draw_shutdown, draw_shutdown, draw_interrupted_feed])(&mut rng, plan));
+        }
     }
     Script { seed, plan, steps, rng }
 }
 
 fn basic_step(load: Load, service_time: Duration) -> Step {
-    Step {
-        load,
-        service_time,
-        timeout: secs(60),
-        request_size: 0,
-        response_size: 0,
-        uploads: 0,
-        event: Event::None,
-        event_at: ms(100),
-    }
+    Step { load, service_time, ..Step::default() }
 }
 
 fn draw_open_loop(rng: &mut Rng, plan: Plan) -> Step {
@@ -138,7 +172,7 @@ fn draw_burst(rng: &mut Rng, plan: Plan) -> Step {
         ],
     );
     let load = Load::Burst { count, some_give_up: rng.random_bool(0.2) };
-    let service_time = ms(pick(rng, &[0, 0, 5, 50, 2000]));
+    let service_time = ms(pick(rng, &[0, 0, 5, 50, 2000, 20_000]));
     let is_request_large = rng.random_bool(0.3);
 
     Step {
@@ -164,11 +198,37 @@ fn draw_buffer_burst(rng: &mut Rng, plan: Plan) -> Step {
 
 fn draw_backfill(rng: &mut Rng, plan: Plan) -> Step {
     let (count, request_size) = pick(rng, &[(300, 0), (6000, 0), (400, 40_000), (16, 1 << 20)]);
-    let concurrency = plan.handler.concurrency_for(request_size);
+    let concurrency = plan.handler.concurrency_within(FAR_BEHIND_BYTES, request_size).min(FAR_BEHIND);
     let duration = secs(pick(rng, &[6, 60, 240]));
     let service_time = (duration * concurrency as u32 / count as u32).min(secs(20));
 
-    Step { request_size, event: draw_event(rng), ..basic_step(Load::Backfill { count }, service_time) }
+    Step {
+        request_size,
+        large_one_in: pick(rng, &[None, Some(count), Some(count / 7), Some(count / 100 + 1)]),
+        event: draw_event(rng),
+        ..basic_step(Load::Backfill { count }, service_time)
+    }
+}
+
+/// Draws requests that each wait for a later request of their own type.
+fn draw_forwarding(rng: &mut Rng, plan: Plan) -> Step {
+    let burst = basic_step(Load::Burst { count: pick(rng, &[50, 1000]), some_give_up: false }, ms(5));
+    // The forwarded requests have their own timeouts, so an overload would outlast the step.
+    let open_loop = Step { load: Load::OpenLoop { percent: 50 }, ..draw_open_loop(rng, plan) };
+    Step { forwards: true, ..pick(rng, &[burst, open_loop]) }
+}
+
+fn draw_barrier(rng: &mut Rng) -> Step {
+    let count = pick(rng, &[100, FAR_BEHIND - 1, 5000]);
+    basic_step(Load::Barrier { count, awaits_sent: rng.random() }, ms(pick(rng, &[0, 1])))
+}
+
+/// Draws a feed whose consumer shuts down long before its end.
+fn draw_interrupted_feed(rng: &mut Rng, plan: Plan) -> Step {
+    let service_time = ms(5) * plan.handler.nominal_concurrency() as u32;
+    let at_stop = pick(rng, &[AtStop::Nothing, AtStop::DropGuard]);
+    let load = Load::Feed { count: 20_000 * plan.senders.min(3) };
+    Step { event: Event::Shutdown(at_stop), ..basic_step(load, service_time) }
 }
 
 fn draw_event(rng: &mut Rng) -> Event {
@@ -179,6 +239,6 @@ fn draw_event(rng: &mut Rng) -> Event {
 fn draw_shutdown(rng: &mut Rng, plan: Plan) -> Step {
     let last = if plan.handler == HandlerKind::Channel { AtStop::DropReceiver } else { AtStop::DropGuard };
     let at_stop = pick(rng, &[AtStop::Nothing, AtStop::DropGuard, last, last]);
-    let service_time = ms(pick(rng, &[20, 60, 200])) * plan.handler.concurrency() as u32;
+    let service_time = ms(pick(rng, &[20, 60, 200])) * plan.handler.nominal_concurrency() as u32;
     Step { event: Event::Shutdown(at_stop), ..basic_step(Load::Backfill { count: 300 }, service_time) }
 }

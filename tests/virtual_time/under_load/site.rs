@@ -4,16 +4,14 @@ use std::time::Duration;
 
 use actix::Recipient;
 use actix_memberlist::{
-    Address, AskError, Config, GracefulShutdown, LeaveReport, Peer, Remote, SendError, Sent,
+    Address, AskError, Config, GracefulShutdown, LeaveReport, Peer, PeerMessage, Remote, SendError, Sent,
 };
 use actix_memberlist_services::{Keyed, KeyedError, Service, Services};
-use bytes::Bytes;
 use memberlist_tests::log::Log;
 use memberlist_tests::{World, secs};
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use super::handlers::{Job, Worker};
+use super::handlers::{Handlers, Job, ListStarted, Worker};
 use super::plan::{AtStop, Event, Plan, Route};
 use super::uploads::serve_uploads;
 
@@ -26,16 +24,16 @@ pub enum Placement {
 }
 
 /// The handler's address, as one sender has it.
-pub enum Target {
-    Local(Recipient<Job>),
+pub enum Target<M: PeerMessage = Job> {
+    Local(Recipient<M>),
     Peer(Peer),
-    Named(Service<Job>),
+    Named(Service<M>),
     Keyed(Keyed),
-    Address(Remote<Job>),
+    Address(Remote<M>),
 }
 
-impl Target {
-    pub async fn ask(&self, job: Job, timeout: Duration) -> Result<Bytes, AskError> {
+impl<M: PeerMessage + Sync> Target<M> {
+    pub async fn ask(&self, job: M, timeout: Duration) -> Result<M::Result, AskError> {
         match self {
             Self::Local(actor) => actor.send(job).timeout(timeout).await.map_err(|_| AskError::Timeout),
             Self::Peer(peer) => peer.ask(&job, timeout).await,
@@ -48,7 +46,7 @@ impl Target {
         }
     }
 
-    pub async fn send_wait(&self, job: Job) -> Result<Option<Sent>, SendError> {
+    pub async fn send_wait(&self, job: M) -> Result<Option<Sent>, SendError> {
         match self {
             Self::Local(actor) => {
                 actor.do_send(job);
@@ -62,6 +60,8 @@ impl Target {
     }
 }
 
+pub type Guard = Box<dyn Send>;
+
 pub struct Site {
     pub plan: Plan,
     pub worker: Worker,
@@ -69,9 +69,8 @@ pub struct Site {
     /// The handler runs on node 0. A local site has no nodes.
     pub world: World,
     services: Vec<Services>,
-    handler: Recipient<Job>,
-    receiver: Option<JoinHandle<()>>,
-    guard: Option<Box<dyn Send>>,
+    handlers: Handlers,
+    guard: Option<Guard>,
     address: Option<Address<Job>>,
 }
 
@@ -98,8 +97,8 @@ impl Site {
         }
 
         let worker = Worker::new(plan.handler);
-        let (handler, receiver) = worker.clone().start_handler();
-        Self { plan, worker, log, world, services, handler, receiver, guard: None, address: None }
+        let handlers = worker.clone().start_handler();
+        Self { plan, worker, log, world, services, handlers, guard: None, address: None }
     }
 
     pub async fn stop(self) {
@@ -114,16 +113,31 @@ impl Site {
             self.serve();
         }
         sleep(secs(10)).await;
+        self.targets_of(&self.handlers.jobs, self.address.as_ref())
+    }
 
+    /// Serves an actor's second type until the guard is dropped, and returns the target of each sender.
+    pub async fn list_targets(&self) -> (Vec<Target<ListStarted>>, Option<Guard>) {
+        let lists = self.handlers.lists.as_ref().expect("the handler should be an actor");
+        let (guard, address) = self.register(lists.clone()).unzip();
+        sleep(secs(10)).await;
+        (self.targets_of(lists, address.flatten().as_ref()), guard)
+    }
+
+    fn targets_of<M: PeerMessage>(
+        &self,
+        handler: &Recipient<M>,
+        address: Option<&Address<M>>,
+    ) -> Vec<Target<M>> {
         let target = |sender: usize| match self.plan.route {
-            _ if self.world.nodes.is_empty() => Target::Local(self.handler.clone()),
+            _ if self.world.nodes.is_empty() => Target::Local(handler.clone()),
             Route::Served => Target::Peer(self.world.peer(sender, 0)),
             Route::Loopback => Target::Peer(self.world.nodes[0].loopback()),
             Route::Named => {
                 Target::Named(self.services[sender].find(NAME).expect("the name should be known"))
             }
             Route::Address => {
-                let address = self.address.as_ref().expect("the handler should be exposed");
+                let address = address.expect("the handler should be exposed");
                 Target::Address(self.world.nodes[sender].resolve(address))
             }
             Route::Keyed => Target::Keyed(self.services[sender].keys(NAME)),
@@ -132,14 +146,21 @@ impl Site {
     }
 
     fn serve(&mut self) {
-        let Some(node) = self.world.nodes.first() else { return };
-        let handler = self.handler.clone();
-        self.guard = Some(match self.plan.route {
+        let Some((guard, address)) = self.register(self.handlers.jobs.clone()) else { return };
+        self.guard = Some(guard);
+        self.address = address;
+    }
+
+    /// Makes a handler reachable over the plan's route. Returns `None` for a local site.
+    fn register<M: PeerMessage>(&self, handler: Recipient<M>) -> Option<(Guard, Option<Address<M>>)> {
+        let node = self.world.nodes.first()?;
+        let mut address = None;
+        let guard: Guard = match self.plan.route {
             Route::Served | Route::Loopback => Box::new(node.serve(handler).unwrap()),
             Route::Named => Box::new(self.services[0].register(NAME, handler).unwrap()),
             Route::Address => {
                 let exposed = node.expose(handler).unwrap();
-                self.address = Some(exposed.address());
+                address = Some(exposed.address());
                 Box::new(exposed)
             }
             Route::Keyed => {
@@ -147,7 +168,8 @@ impl Site {
                 let keyed = self.services[0].keyed(NAME, async move |_| Ok(worker.clone()));
                 Box::new(keyed.handles::<Job>().start().unwrap())
             }
-        });
+        };
+        Some((guard, address))
     }
 
     /// Returns the report if the event is the shutdown of a node.
@@ -161,7 +183,7 @@ impl Site {
                 self.serve();
             }
             Event::ReplaceHandler => {
-                (self.handler, self.receiver) = self.worker.clone().start_handler();
+                self.handlers = self.worker.clone().start_handler();
                 self.serve();
             }
             Event::Shutdown(at_stop) => return self.shut_down(at_stop).await,
@@ -177,7 +199,9 @@ impl Site {
             match at_stop {
                 AtStop::Nothing => {}
                 AtStop::DropGuard => self.guard = None,
-                AtStop::DropReceiver => self.receiver.take().expect("the handler is a channel").abort(),
+                AtStop::DropReceiver => {
+                    self.handlers.receiver.take().expect("the handler is a channel").abort()
+                }
             }
             Ok(())
         };
