@@ -131,10 +131,10 @@ impl Call {
     }
 
     fn failed(self, error: AskError) {
-        use SendError::{Full, Gone, Leaving, Stopped};
+        use SendError::{Full, Gone, Leaving, Stopped, UnknownNode};
 
         match error {
-            AskError::Send(Full | Gone | Leaving | Stopped) => self.end(Outcome::Rejected),
+            AskError::Send(Full | Gone | Leaving | Stopped | UnknownNode) => self.end(Outcome::Rejected),
             AskError::NotSent(NotSent::Never(Cause::Undecodable)) | AskError::Reply(_) => {
                 self.unexpected(Check::Contents, &error);
             }
