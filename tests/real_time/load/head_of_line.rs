@@ -56,9 +56,16 @@ struct Slow(Bytes);
 #[rtype(result = "u64")]
 struct Store;
 
-#[derive(Default)]
 struct Receiver {
     small: Rc<RefCell<u64>>,
+    /// Limits the [`Slow`] messages that run concurrently.
+    pool: Rc<tokio::sync::Semaphore>,
+}
+
+impl Default for Receiver {
+    fn default() -> Self {
+        Self { small: Rc::default(), pool: Rc::new(tokio::sync::Semaphore::new(64)) }
+    }
 }
 
 impl Actor for Receiver {
@@ -78,7 +85,11 @@ impl Handler<Small> for Receiver {
 impl Handler<Slow> for Receiver {
     type Result = ResponseFuture<()>;
     fn handle(&mut self, _: Slow, _: &mut Context<Self>) -> Self::Result {
-        Box::pin(sleep(secs(10)))
+        let pool = self.pool.clone();
+        Box::pin(async move {
+            let _permit = pool.acquire().await;
+            sleep(secs(10)).await;
+        })
     }
 }
 
