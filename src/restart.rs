@@ -66,6 +66,11 @@ impl RestartPolicy {
     /// Returns a policy that restarts an actor any number of times, with the default backoff, and never restarts or
     /// stops its siblings. Use this policy for the application's actors, because the default policy gives up during an
     /// outage of a few seconds.
+    ///
+    /// The backoff returns to `first_delay` whenever one of the actor's handlers returns, so occasional bad messages
+    /// hardly delay the good ones. An actor that keeps panicking can then restart about 100 times a second.
+    ///
+    /// These rules apply to every enabled policy whose `delayed_before_all` is `u32::MAX`.
     pub fn forever() -> Self {
         Self { delayed_before_all: u32::MAX, ..Self::default() }
     }
@@ -122,6 +127,20 @@ impl RestartEscalation {
     /// Creates the state for a group with no panics so far.
     pub fn new(policy: RestartPolicy) -> Self {
         Self { policy, delayed_restarts: VecDeque::new(), last_restart_of_all: None }
+    }
+
+    /// Returns `false` if the policy restarts actors [forever](RestartPolicy::forever).
+    pub fn may_give_up(&self) -> bool {
+        !self.policy.enabled || self.policy.delayed_before_all != u32::MAX
+    }
+
+    /// Records that one of the actor's handlers has returned. That resets the backoff, unless the policy may give up.
+    ///
+    /// The restarts stay delayed, because a start that sends itself a good and a bad message would otherwise spin.
+    pub fn progressed(&self, history: &mut PanicHistory) {
+        if !self.may_give_up() {
+            history.backoff = None;
+        }
     }
 
     /// Records a panic in the actor's `history` and returns the action to take.
@@ -200,6 +219,22 @@ mod tests {
         }
         now += ms(10_000);
         assert_eq!(escalation.panicked(&mut history, now), RestartDecision::After(ms(10)));
+    }
+
+    #[test]
+    fn progress_resets_the_backoff_only_if_the_policy_never_gives_up() {
+        for (delayed_before_all, delays) in [(u32::MAX, [10, 10, 10]), (u32::MAX - 1, [10, 20, 40])] {
+            let policy = RestartPolicy { immediate: 0, delayed_before_all, ..RestartPolicy::default() };
+            let mut escalation = RestartEscalation::new(policy);
+            let mut history = PanicHistory::default();
+            for delay in delays {
+                assert_eq!(
+                    escalation.panicked(&mut history, Instant::now()),
+                    RestartDecision::After(ms(delay))
+                );
+                escalation.progressed(&mut history);
+            }
+        }
     }
 
     #[test]

@@ -8,16 +8,14 @@
 //!
 //! ```text
 //!           panic                       restart policy decides
-//!  shell ───────────► Supervisor task ─────────────────────────► shell: fresh instance, boot
+//!  shell ───────────► Supervisor task ─────────────────────────► shell: fresh instance
 //!  (one per child,        │  gives up, is stopped, or panics itself
 //!   polls its context)    └─────────────────────────────────────► all shells: stop
 //! ```
 //!
-//! Because of how actix works, a child must follow two rules:
-//! - Start timers, streams and futures in [`Child::boot`], not in `Actor::started`. After a restart, actix
-//!   may cancel futures that `started` spawned.
-//! - Spawn futures through the context or with [`Supervisor::spawn`]. The supervisor cannot detect a panic in
-//!   a plain `actix_rt::spawn` task or in a `ResponseFuture`.
+//! Each instance has actix's usual life cycle, so it initializes itself in `Actor::started`. Spawn futures through the
+//! context or with [`Supervisor::spawn`], because the supervisor cannot detect a panic in a plain `actix_rt::spawn`
+//! task or in a `ResponseFuture`.
 //!
 //! ```
 //! use actix::prelude::*;
@@ -52,6 +50,20 @@
 //! supervisor.stop().await;
 //! # });
 //! ```
+//!
+//! # A restart
+//! When the restart is due, the supervisor calls `Supervised::restarting` on the old instance, and drops it. It then
+//! calls the factory, and `started` on the new instance. A constructor can therefore bind a port or lock a file. The
+//! futures that `restarting` schedules run on the new instance.
+//!
+//! The supervisor survives a panic in each of these steps. A panic in the factory or in `started` causes another
+//! restart.
+//!
+//! # Differences from an unsupervised actor
+//! - A restart calls neither `stopping` nor `stopped`. Put cleanup that must follow a panic into `Drop`.
+//! - The actor outlives its last [`Addr`]. An actor for one connection or one job must call `ctx.stop()`.
+//! - After a `ctx.wait`, notifications, timers and streams can take their turn earlier or later. For example, they can
+//!   precede the next message.
 
 use std::future::{Future, poll_fn};
 use std::ops::ControlFlow;
@@ -71,6 +83,7 @@ use tokio::time::Instant;
 use self::spawn::spawn;
 use crate::test_hooks::process::Process;
 
+mod instance;
 mod orders;
 mod panic;
 mod shell;
@@ -85,8 +98,8 @@ pub(crate) use watchdog::Heartbeat;
 
 /// An actor that can be supervised.
 pub trait Child: actix::Supervised + Actor<Context = Context<Self>> {
-    /// Initializes each new instance before it handles any message. Use this method instead of
-    /// `Actor::started`.
+    /// Runs on each new instance after `Actor::started`, once the futures that `started` waits for have completed, and
+    /// before the first message. Most actors need only `started`.
     fn boot(&mut self, ctx: &mut Context<Self>) {
         let _ = ctx;
     }
@@ -167,9 +180,9 @@ impl std::fmt::Debug for Supervisor {
 /// A message from a [`Supervisor`] handle to the supervisor task.
 enum Command {
     Add(ChildSlot),
-    /// Requests a warning if the last handle is dropped while children are running. The node's own supervisors do
-    /// not send this, because they end by being dropped.
-    WarnOnDrop,
+    /// Marks the supervisor as the application's, which logs the end of its children. The node's own supervisors do not
+    /// send this, because they end by being dropped, and their children come and go with the peers.
+    LogEnds,
     Stop,
 }
 
@@ -190,7 +203,7 @@ impl Supervisor {
             observer(event);
         };
         let supervisor = Self::with_heartbeat(policy, logging_observer, None);
-        supervisor.send(Command::WarnOnDrop);
+        supervisor.send(Command::LogEnds);
         supervisor
     }
 
@@ -211,7 +224,7 @@ impl Supervisor {
             observer: Box::new(observer),
             commands: command_receiver,
             reports: report_receiver,
-            warns_on_drop: false,
+            logs_ends: false,
         };
 
         let process = Process::current();
@@ -230,7 +243,7 @@ impl Supervisor {
     /// Starts a child on the current arbiter, with a mailbox of `capacity` messages (0 means unbounded).
     ///
     /// The child runs until it stops itself or the supervisor stops it. Unlike with actix's `Supervisor`, `ctx.stop()`
-    /// causes no restart.
+    /// causes no restart. That includes the end of a stream, on which actix stops an actor by default.
     ///
     /// `factory` creates the first instance during this call, and a new instance after each panic. Keep any state
     /// that must survive a panic outside the actor, and capture it in `factory`.
@@ -281,6 +294,22 @@ impl Supervisor {
     }
 
     /// Stops the children in reverse start order, and waits until they have stopped.
+    ///
+    /// Each child gets 1 s for `stopping`, after which it is dropped with a warning. As with `ctx.stop()`, the messages
+    /// in its mailbox are dropped. To finish them first, await the response to a last message:
+    ///
+    /// ```
+    /// # use {actix::prelude::*, actix_memberlist::supervisor::Supervisor};
+    /// #[derive(Message)]
+    /// #[rtype(result = "()")]
+    /// struct Flush;
+    ///
+    /// # async fn example(supervisor: Supervisor, writer: Recipient<Flush>) -> Result<(), MailboxError> {
+    /// writer.send(Flush).await?;
+    /// supervisor.stop().await;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn stop(&self) {
         self.send(Command::Stop);
         self.ended().await;
@@ -361,8 +390,8 @@ struct SupervisorTask {
     observer: Box<dyn FnMut(Event)>,
     commands: mpsc::UnboundedReceiver<Box<Command>>,
     reports: mpsc::UnboundedReceiver<Box<Report>>,
-    /// See [`Command::WarnOnDrop`].
-    warns_on_drop: bool,
+    /// See [`Command::LogEnds`].
+    logs_ends: bool,
 }
 
 impl SupervisorTask {
@@ -393,14 +422,14 @@ impl SupervisorTask {
     fn on_command(&mut self, command: Command) -> ControlFlow<Ended> {
         match command {
             Command::Add(slot) => self.children.push(slot),
-            Command::WarnOnDrop => self.warns_on_drop = true,
+            Command::LogEnds => self.logs_ends = true,
             Command::Stop => return ControlFlow::Break(Ended::Stopped),
         }
         ControlFlow::Continue(())
     }
 
     fn on_last_handle_dropped(&self) -> ControlFlow<Ended> {
-        if self.warns_on_drop && !self.children.is_empty() {
+        if self.logs_ends && !self.children.is_empty() {
             let children: Vec<_> = self.children.iter().map(|slot| slot.id.name).collect();
             tracing::warn!(?children, "the last handle of a supervisor was dropped; stopping its children");
         }
@@ -410,21 +439,39 @@ impl SupervisorTask {
     fn on_report(&mut self, report: Report) -> ControlFlow<Ended> {
         match report {
             Report::TaskPanicked { task, panic } => (self.observer)(Event::TaskPanicked { task, panic }),
-            Report::Ended(id) => self.children.retain(|slot| slot.id != id),
-            Report::Panicked { id, panic } => return self.on_child_panic(id, panic),
+            Report::Ended(id) => {
+                self.remove_child(id, "it has stopped itself, or one of its streams has ended");
+            }
+            Report::Panicked { id, panic, has_progressed } => {
+                return self.on_child_panic(id, panic, has_progressed);
+            }
             Report::Vanished(id) => {
+                let reason = "its arbiter has stopped";
                 // The child sends no further report, so `stop_all` must not wait for it.
-                self.children.retain(|slot| slot.id != id);
-                return self.give_up(id, "its arbiter has stopped".into());
+                self.remove_child(id, reason);
+                if self.escalation.may_give_up() {
+                    return self.give_up(id, reason.into());
+                }
             }
         }
         ControlFlow::Continue(())
     }
 
+    /// Forgets a child that has ended without an order.
+    fn remove_child(&mut self, id: ChildId, reason: &str) {
+        self.children.retain(|slot| slot.id != id);
+        if self.logs_ends {
+            tracing::info!(actor = id.name, reason, "a supervised actor has ended, and is not restarted");
+        }
+    }
+
     /// Asks the restart policy what to do about a child's panic, and does it.
-    fn on_child_panic(&mut self, id: ChildId, panic: String) -> ControlFlow<Ended> {
+    fn on_child_panic(&mut self, id: ChildId, panic: String, has_progressed: bool) -> ControlFlow<Ended> {
         let Some(slot) = find_slot(&mut self.children, id) else { return ControlFlow::Continue(()) };
         slot.panic_count += 1;
+        if has_progressed {
+            self.escalation.progressed(&mut slot.history);
+        }
 
         match self.escalation.panicked(&mut slot.history, Instant::now().into_std()) {
             RestartDecision::Now => {

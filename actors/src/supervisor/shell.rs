@@ -1,23 +1,21 @@
-//! The shell, which is the task that runs one supervised actor, or *child*. It polls the child's actix context,
+//! The shell, which is the task that runs one supervised actor, or *child*. It polls the child's current instance,
 //! catches and reports its panics, and executes the supervisor's orders to restart or stop it.
 
-use std::cell::RefCell;
 use std::future::{Future, poll_fn};
-use std::pin::Pin;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::task;
 use std::task::Poll;
 use std::time::Duration;
 
-use actix::dev::ContextFut;
 use actix::dev::channel::AddressReceiver;
-use actix::{ActorContext, ActorFutureExt, Addr, AsyncContext, Context, fut};
+use actix::{ActorContext, Addr};
 use tokio::sync::mpsc;
+use tokio::time::error::Elapsed;
 
+use super::instance::{Instance, Vacancy};
 use super::orders::{Order, OrderReceiver};
 use super::watchdog::Heartbeat;
-use super::{CatchPanic, Child, panic};
+use super::{CatchPanic, Child, catch};
 
 /// How long a child may take to stop. This keeps an application's actor from delaying shutdown indefinitely.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -32,8 +30,9 @@ pub(super) struct ChildId {
 
 /// A report to the supervisor.
 pub(super) enum Report {
-    /// A child panicked and is waiting for the supervisor to restart or stop it.
-    Panicked { id: ChildId, panic: String },
+    /// A child panicked and is waiting for the supervisor to restart or stop it. `has_progressed` says whether one of
+    /// its handlers has returned since its previous panic.
+    Panicked { id: ChildId, panic: String, has_progressed: bool },
     /// A child has stopped.
     Ended(ChildId),
     /// A child was dropped together with its arbiter.
@@ -43,17 +42,22 @@ pub(super) enum Report {
 }
 
 pub(super) struct Shell<A: Child, F> {
-    context: ContextFut<A, Context<A>>,
+    /// `None` only during a restart.
+    state: Option<ChildState<A>>,
     /// Creates a fresh instance of the actor.
-    factory: Rc<RefCell<F>>,
-    /// An `Addr` of the child actor. It is kept because actix refuses to restart a context once all of its
-    /// addresses have been dropped.
-    _addr: Addr<A>,
+    factory: F,
     orders: OrderReceiver,
     heartbeat: Option<Arc<Heartbeat>>,
     reporter: Reporter,
-    /// Whether the actor has panicked and has not been restarted yet.
-    is_down: bool,
+}
+
+enum ChildState<A: Child> {
+    Running(Instance<A>),
+    /// The instance is no longer polled. It is dropped only when the restart is due, so that its guards last through
+    /// a backoff.
+    Panicked(Instance<A>),
+    /// The factory has panicked.
+    Vacant(Vacancy<A>),
 }
 
 /// Sends reports about one child actor to the supervisor. If this value is dropped before the child has
@@ -65,8 +69,8 @@ struct Reporter {
 }
 
 impl Reporter {
-    fn report_panic(&self, panic: String) {
-        self.send(Report::Panicked { id: self.child, panic });
+    fn report_panic(&self, panic: String, has_progressed: bool) {
+        self.send(Report::Panicked { id: self.child, panic, has_progressed });
     }
 
     fn report_end(&mut self) {
@@ -105,20 +109,13 @@ impl<A: Child, F: FnMut() -> A + 'static> Shell<A, F> {
         reports: mpsc::UnboundedSender<Box<Report>>,
         heartbeat: Option<Arc<Heartbeat>>,
     ) -> Self {
-        let first_instance = factory();
-        let mut context = Context::with_receiver(mailbox).into_future(first_instance);
-        // A context handles no message while it waits for a future, so `boot` runs first.
-        let boot = fut::ready(()).map(|(), actor: &mut A, ctx| actor.boot(ctx));
-        context.ctx().wait(boot);
-
+        let first_instance = Instance::new(factory(), Vacancy::new(mailbox, addr));
         Self {
-            context,
-            factory: Rc::new(RefCell::new(factory)),
-            _addr: addr,
+            state: Some(ChildState::Running(first_instance)),
+            factory,
             orders,
             heartbeat,
             reporter: Reporter { child, sender: reports, has_ended: false },
-            is_down: false,
         }
     }
 
@@ -133,10 +130,7 @@ impl<A: Child, F: FnMut() -> A + 'static> Shell<A, F> {
                         self.stop().await;
                         break;
                     }
-                    ShellInput::Panic(panic) => {
-                        self.is_down = true;
-                        self.reporter.report_panic(panic);
-                    }
+                    ShellInput::Panic(panic) => self.suspend(panic),
                     ShellInput::End => break,
                 }
             }
@@ -149,55 +143,77 @@ impl<A: Child, F: FnMut() -> A + 'static> Shell<A, F> {
         if let Poll::Ready(order) = self.orders.poll(cx.waker()) {
             return Poll::Ready(ShellInput::Order(order));
         }
-        // A child that has panicked keeps its mailbox, but is not polled until it is restarted.
-        if self.is_down {
-            return Poll::Pending;
-        }
-
-        match self.poll_actor(cx) {
-            Poll::Pending => Poll::Pending,
-            Poll::Ready(Ok(())) => Poll::Ready(ShellInput::End),
-            Poll::Ready(Err(panic)) => Poll::Ready(ShellInput::Panic(panic)),
-        }
-    }
-
-    /// Polls the actor's context, and turns a panic into an error. The heartbeat, if any, watches for a stall.
-    fn poll_actor(&mut self, cx: &mut task::Context<'_>) -> Poll<Result<(), String>> {
-        let mut context = CatchPanic(&mut self.context);
-        let mut step = || Pin::new(&mut context).poll(cx);
-        let Some(heartbeat) = &self.heartbeat else { return step() };
+        let Some(ChildState::Running(instance)) = &mut self.state else { return Poll::Pending };
 
         let name = self.reporter.child.name;
-        // `enter` and `leave` let the watchdog notice a poll that does not return. `measure` reports a slow poll
-        // afterwards.
-        heartbeat.enter(name);
-        let polled = heartbeat.measure(name, step);
-        heartbeat.leave();
-        polled
+        match run_watched(self.heartbeat.as_deref(), name, || catch(|| instance.poll(cx))) {
+            Ok(polled) => polled.map(|()| ShellInput::End),
+            Err(panic) => Poll::Ready(ShellInput::Panic(panic)),
+        }
     }
 
-    /// Replaces the actor with a fresh instance before the next message is handled. The factory runs inside
-    /// the actor's context, so a panic in the factory is handled like a panic in the actor.
-    fn restart(&mut self) {
-        // This drops the old instance's futures, whose destructors may panic too.
-        let _ = panic::catch(|| self.context.restart());
+    fn suspend(&mut self, panic: String) {
+        let Some(ChildState::Running(instance)) = self.state.take() else { return };
+        let has_progressed = instance.take_progress();
+        self.state = Some(ChildState::Panicked(instance));
+        self.reporter.report_panic(panic, has_progressed);
+    }
 
-        let factory = self.factory.clone();
-        let replace_and_boot = fut::ready(()).map(move |(), actor: &mut A, ctx| {
-            *actor = (factory.borrow_mut())();
-            actor.boot(ctx);
-        });
-        self.context.ctx().wait(replace_and_boot);
-        self.is_down = false;
+    /// Replaces the instance. The old one is dropped first, because it may hold a port or a lock that the factory needs.
+    fn restart(&mut self) {
+        let vacancy = match self.state.take() {
+            Some(ChildState::Running(instance) | ChildState::Panicked(instance)) => {
+                instance.retire(self.reporter.child.name)
+            }
+            Some(ChildState::Vacant(vacancy)) => vacancy,
+            None => return,
+        };
+
+        match catch(&mut self.factory) {
+            Ok(actor) => self.state = Some(ChildState::Running(Instance::new(actor, vacancy))),
+            Err(panic) => {
+                self.state = Some(ChildState::Vacant(vacancy));
+                let has_progressed = false;
+                self.reporter.report_panic(panic, has_progressed);
+            }
+        }
     }
 
     /// Stops the child actor, and polls its context until the actor has finished or [`STOP_TIMEOUT`] has passed.
     /// The polling ensures that the actor's lifecycle hooks run normally, and not while a panic is unwinding.
     async fn stop(&mut self) {
-        self.context.ctx().stop();
-        let stopped = CatchPanic(&mut self.context);
+        let Some(ChildState::Running(instance) | ChildState::Panicked(instance)) = &mut self.state else {
+            return;
+        };
+        instance.ctx().stop();
+
+        let stopped = CatchPanic(poll_fn(|cx| instance.poll(cx)));
         // Boxed, to keep the shell's future small.
-        let _ = Box::pin(tokio::time::timeout(STOP_TIMEOUT, stopped)).await;
-        self.context.ctx().terminate();
+        let result = Box::pin(tokio::time::timeout(STOP_TIMEOUT, stopped)).await;
+        instance.ctx().terminate();
+        log_unclean_stop(self.reporter.child.name, result);
+    }
+}
+
+/// Runs one step of the child `name`. The heartbeat, if any, watches for a stall.
+#[inline]
+fn run_watched<T>(heartbeat: Option<&Heartbeat>, name: &'static str, step: impl FnOnce() -> T) -> T {
+    let Some(heartbeat) = heartbeat else { return step() };
+
+    // `enter` and `leave` let the watchdog notice a step that does not return. `measure` reports a slow step
+    // afterwards.
+    heartbeat.enter(name);
+    let result = heartbeat.measure(name, step);
+    heartbeat.leave();
+    result
+}
+
+fn log_unclean_stop(actor: &'static str, result: Result<Result<(), String>, Elapsed>) {
+    match result {
+        Ok(Ok(())) => {}
+        Ok(Err(panic)) => tracing::error!(actor, panic, "an actor panicked while it was stopping"),
+        Err(_) => {
+            tracing::warn!(actor, limit = ?STOP_TIMEOUT, "an actor did not stop in time; dropping its unfinished work");
+        }
     }
 }

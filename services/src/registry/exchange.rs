@@ -230,12 +230,8 @@ struct PendingPull {
 
 impl Actor for Exchange {
     type Context = Context<Self>;
-}
 
-impl Supervised for Exchange {}
-
-impl Child for Exchange {
-    fn boot(&mut self, ctx: &mut Context<Self>) {
+    fn started(&mut self, ctx: &mut Context<Self>) {
         ctx.run_later(TICK_INTERVAL, Self::tick);
         self.settle(ctx);
         if let Some(inner) = self.inner.upgrade() {
@@ -244,6 +240,10 @@ impl Child for Exchange {
         }
     }
 }
+
+impl Supervised for Exchange {}
+
+impl Child for Exchange {}
 
 impl Exchange {
     /// Does the periodic work: cleans up, publishes the metrics, advances the startup, and pulls what is missing.

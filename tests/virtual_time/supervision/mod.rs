@@ -1,6 +1,7 @@
 //! Background tasks and helper actors are restarted after a panic. `actor_panics.rs` covers the node's main actors.
 
 mod commands;
+mod life_cycle;
 mod node_tasks;
 mod own_actors;
 mod recipients;

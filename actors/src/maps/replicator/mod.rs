@@ -289,12 +289,8 @@ async fn send_last_broadcasts(state: &RefCell<ReplicatorState>, maps: &[Rc<Repli
 
 impl Actor for Replicator {
     type Context = Context<Self>;
-}
 
-impl actix::Supervised for Replicator {}
-
-impl Child for Replicator {
-    fn boot(&mut self, ctx: &mut Context<Self>) {
+    fn started(&mut self, ctx: &mut Context<Self>) {
         // Before a restart, the actor may have missed a turn or a member event. `begin_turn` forgets a request for a
         // turn that may have been lost, so that `schedule` sends a new one.
         for replica in self.node.replicas.all() {
@@ -310,6 +306,10 @@ impl Child for Replicator {
         Self::add_stream(wakeups, ctx);
     }
 }
+
+impl actix::Supervised for Replicator {}
+
+impl Child for Replicator {}
 
 impl StreamHandler<Wakeup> for Replicator {
     fn handle(&mut self, _: Wakeup, _: &mut Context<Self>) {

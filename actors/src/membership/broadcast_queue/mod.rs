@@ -479,12 +479,8 @@ fn report_removals(pruned: &mut usize) -> impl FnMut(Option<QueuedBroadcast>, Br
 
 impl Actor for BroadcastQueue {
     type Context = Context<Self>;
-}
 
-impl actix::Supervised for BroadcastQueue {}
-
-impl Child for BroadcastQueue {
-    fn boot(&mut self, ctx: &mut Context<Self>) {
+    fn started(&mut self, ctx: &mut Context<Self>) {
         self.end_turn();
 
         let inbox = self.node.shared.mailboxes.queue.clone();
@@ -492,6 +488,10 @@ impl Child for BroadcastQueue {
         Self::add_stream(wakeups, ctx);
     }
 }
+
+impl actix::Supervised for BroadcastQueue {}
+
+impl Child for BroadcastQueue {}
 
 impl StreamHandler<Wakeup> for BroadcastQueue {
     fn handle(&mut self, _: Wakeup, _: &mut Context<Self>) {

@@ -239,12 +239,8 @@ impl Delegates {
 
 impl Actor for Delegates {
     type Context = Context<Self>;
-}
 
-impl actix::Supervised for Delegates {}
-
-impl Child for Delegates {
-    fn boot(&mut self, ctx: &mut Context<Self>) {
+    fn started(&mut self, ctx: &mut Context<Self>) {
         // Send a snapshot to replace any events that were lost when this actor restarted.
         self.publish(&[], self.node.core.view());
 
@@ -253,6 +249,10 @@ impl Child for Delegates {
         Self::add_stream(wakeups, ctx);
     }
 }
+
+impl actix::Supervised for Delegates {}
+
+impl Child for Delegates {}
 
 impl StreamHandler<Wakeup> for Delegates {
     fn handle(&mut self, _: Wakeup, _: &mut Context<Self>) {

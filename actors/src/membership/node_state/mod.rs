@@ -532,12 +532,8 @@ fn oldest_id(view: &View) -> Option<NodeId> {
 
 impl Actor for NodeState {
     type Context = Context<Self>;
-}
 
-impl actix::Supervised for NodeState {}
-
-impl Child for NodeState {
-    fn boot(&mut self, ctx: &mut Context<Self>) {
+    fn started(&mut self, ctx: &mut Context<Self>) {
         let is_state_measured = self.node.core.counters.size_local.load(Relaxed) != 0;
         if !is_state_measured {
             self.measure_own_state();
@@ -549,6 +545,10 @@ impl Child for NodeState {
         Self::add_stream(wakeups, ctx);
     }
 }
+
+impl actix::Supervised for NodeState {}
+
+impl Child for NodeState {}
 
 impl StreamHandler<Wakeup> for NodeState {
     fn handle(&mut self, _: Wakeup, _: &mut Context<Self>) {

@@ -388,12 +388,8 @@ async fn join(
 
 impl Actor for Transport {
     type Context = Context<Self>;
-}
 
-impl actix::Supervised for Transport {}
-
-impl Child for Transport {
-    fn boot(&mut self, ctx: &mut Context<Self>) {
+    fn started(&mut self, ctx: &mut Context<Self>) {
         // Before a restart, this actor may have panicked without starting the actor for a new link.
         for link in self.node.messaging.links.all() {
             self.node.peer_links.start(link);
@@ -407,6 +403,10 @@ impl Child for Transport {
         Self::add_stream(wakeups, ctx);
     }
 }
+
+impl actix::Supervised for Transport {}
+
+impl Child for Transport {}
 
 impl StreamHandler<Wakeup> for Transport {
     fn handle(&mut self, _: Wakeup, _: &mut Context<Self>) {

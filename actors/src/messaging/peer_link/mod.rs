@@ -302,17 +302,17 @@ impl PeerLink {
 
 impl Actor for PeerLink {
     type Context = Context<Self>;
-}
 
-impl actix::Supervised for PeerLink {}
-
-impl Child for PeerLink {
-    fn boot(&mut self, ctx: &mut Context<Self>) {
+    fn started(&mut self, ctx: &mut Context<Self>) {
         self.on_timer();
         let wakeups = Wakeups::new(self.link.inbox.clone(), self.timer.clone(), None);
         Self::add_stream(wakeups, ctx);
     }
 }
+
+impl actix::Supervised for PeerLink {}
+
+impl Child for PeerLink {}
 
 impl StreamHandler<Wakeup> for PeerLink {
     fn handle(&mut self, _: Wakeup, ctx: &mut Context<Self>) {

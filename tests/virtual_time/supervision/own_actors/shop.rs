@@ -53,16 +53,16 @@ struct Shop {
 
 impl Actor for Shop {
     type Context = Context<Self>;
-}
 
-impl Supervised for Shop {}
-
-impl Child for Shop {
-    fn boot(&mut self, ctx: &mut Context<Self>) {
+    fn started(&mut self, ctx: &mut Context<Self>) {
         // Each instance needs its own snapshot. The previous subscription ends with the previous instance.
         self.member_events = self.node.subscribe(ctx.address().recipient(), Replay::Snapshot).ok();
     }
 }
+
+impl Supervised for Shop {}
+
+impl Child for Shop {}
 
 impl Handler<MemberEvent> for Shop {
     type Result = ();

@@ -1,0 +1,472 @@
+//! A supervised actor has the life cycle of a plain actix actor, in each of its instances.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+use actix::prelude::*;
+use actix_memberlist::supervisor::{Child, Ended, Event, RestartPolicy, Supervisor};
+use futures_util::future::join_all;
+use futures_util::stream;
+use memberlist_tests::campaign::spawn;
+use memberlist_tests::log::Log;
+use memberlist_tests::{ms, paused, secs};
+use tokio::time::{sleep, timeout};
+use tracing::Level;
+
+/// The state that a test shares with all instances of its actor.
+#[derive(Default)]
+struct Script {
+    /// The calls so far, each with the number of its instance.
+    calls: RefCell<Vec<String>>,
+    instances: Cell<u32>,
+    /// Stands in for a port or a file lock, which only one instance can have.
+    is_locked: Cell<bool>,
+    /// The calls that panic, once for each entry.
+    failing: RefCell<Vec<&'static str>>,
+    /// The steps that each instance takes in `started`.
+    on_start: RefCell<Vec<Step>>,
+    /// The time for which the next `stopping` delays the stop.
+    flush_time: Cell<Duration>,
+}
+
+impl Script {
+    fn take_calls(&self) -> String {
+        self.calls.take().join(" ")
+    }
+
+    fn note(&self, call: &str, instance: u32) {
+        self.calls.borrow_mut().push(format!("{call}({instance})"));
+        let position = self.failing.borrow().iter().position(|name| *name == call);
+        if let Some(position) = position {
+            self.failing.borrow_mut().remove(position);
+            panic!("planned panic in {call}");
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Step {
+    Note(&'static str),
+    Panic,
+    Notify,
+    Timer,
+    Stream,
+    EndingStream,
+    Wait,
+    SendToSelf,
+    SendPanicToSelf,
+    CancelOwnHandle,
+    Stop,
+    Terminate,
+}
+
+#[derive(Message)]
+#[rtype(result = "()")]
+struct Do(Vec<Step>);
+
+fn note(text: &'static str) -> Do {
+    Do(vec![Step::Note(text)])
+}
+
+fn poison() -> Do {
+    Do(vec![Step::Panic])
+}
+
+struct Probe {
+    instance: u32,
+    script: Rc<Script>,
+}
+
+impl Probe {
+    fn new(script: &Rc<Script>) -> Self {
+        script.instances.set(script.instances.get() + 1);
+        script.note("new", script.instances.get());
+        assert!(!script.is_locked.replace(true), "the old instance still has the lock");
+        Self { instance: script.instances.get(), script: script.clone() }
+    }
+
+    fn note(&self, call: &str) {
+        self.script.note(call, self.instance);
+    }
+
+    fn take(&self, step: Step, ctx: &mut Context<Self>) {
+        match step {
+            Step::Note(text) => self.note(text),
+            Step::Panic => panic!("planned panic"),
+            Step::Notify => ctx.notify(note("notified")),
+            Step::Timer => _ = ctx.run_later(ms(10), |probe, _| probe.note("timer")),
+            Step::Stream => {
+                let items = futures_util::StreamExt::chain(stream::iter([(), ()]), stream::pending());
+                ctx.add_stream(items);
+            }
+            Step::EndingStream => _ = ctx.add_stream(stream::iter([()])),
+            Step::Wait => ctx.wait(sleep(ms(20)).into_actor(self).map(|(), probe, _| probe.note("waited"))),
+            Step::SendToSelf => ctx.address().do_send(note("own")),
+            Step::SendPanicToSelf => ctx.address().do_send(poison()),
+            Step::CancelOwnHandle => _ = ctx.cancel_future(ctx.handle()),
+            Step::Stop => ctx.stop(),
+            Step::Terminate => ctx.terminate(),
+        }
+    }
+}
+
+impl Drop for Probe {
+    fn drop(&mut self) {
+        self.script.is_locked.set(false);
+        self.note("drop");
+    }
+}
+
+impl Actor for Probe {
+    type Context = Context<Self>;
+
+    fn started(&mut self, ctx: &mut Context<Self>) {
+        self.note("started");
+        for step in self.script.on_start.borrow().iter() {
+            self.take(*step, ctx);
+        }
+    }
+
+    fn stopping(&mut self, ctx: &mut Context<Self>) -> Running {
+        self.note("stopping");
+        let flush_time = self.script.flush_time.take();
+        if flush_time.is_zero() {
+            return Running::Stop;
+        }
+
+        ctx.wait(sleep(flush_time).into_actor(self).map(|(), probe, ctx| {
+            probe.note("flushed");
+            ctx.stop();
+        }));
+        Running::Continue
+    }
+
+    fn stopped(&mut self, _: &mut Context<Self>) {
+        self.note("stopped");
+    }
+}
+
+impl Supervised for Probe {
+    fn restarting(&mut self, ctx: &mut Context<Self>) {
+        self.note("restarting");
+        ctx.notify_later(note("scheduled"), ms(1));
+    }
+}
+
+impl Child for Probe {
+    fn boot(&mut self, _: &mut Context<Self>) {
+        self.note("boot");
+    }
+}
+
+impl Handler<Do> for Probe {
+    type Result = ();
+
+    fn handle(&mut self, Do(steps): Do, ctx: &mut Context<Self>) {
+        for step in steps {
+            self.take(step, ctx);
+        }
+    }
+}
+
+impl StreamHandler<()> for Probe {
+    fn handle(&mut self, (): (), _: &mut Context<Self>) {
+        self.note("item");
+    }
+}
+
+/// A probe under its own supervisor.
+struct Bench {
+    supervisor: Supervisor,
+    probe: Addr<Probe>,
+    script: Rc<Script>,
+    restarts: Rc<Cell<u32>>,
+}
+
+impl Bench {
+    fn new(policy: RestartPolicy) -> Self {
+        let restarts = Rc::<Cell<u32>>::default();
+        let counter = restarts.clone();
+        let supervisor = Supervisor::start(policy, move |event| {
+            counter.set(counter.get() + u32::from(matches!(event, Event::Restarted { .. })));
+        });
+
+        let script = Rc::<Script>::default();
+        let shared = script.clone();
+        let probe = supervisor.supervise("probe", 16, move || Probe::new(&shared));
+        Self { supervisor, probe, script, restarts }
+    }
+
+    /// Returns a bench whose first instance has started, with an empty list of calls.
+    async fn started() -> Self {
+        let bench = Self::new(RestartPolicy::forever());
+        bench.probe.send(note("first")).await.unwrap();
+        assert_eq!(bench.script.take_calls(), "new(1) started(1) boot(1) first(1)");
+        bench
+    }
+
+    /// Makes the probe panic, with one more message in its mailbox. Returns the calls that follow.
+    async fn calls_after_panic(&self) -> String {
+        self.probe.do_send(poison());
+        self.probe.do_send(note("queued"));
+        sleep(secs(5)).await;
+        self.script.take_calls()
+    }
+}
+
+/// Runs a probe that takes `on_start` in `started`, `on_message` for its first message, and then gets a second message.
+/// Returns the calls without and with a supervisor.
+async fn plain_and_supervised(on_start: &[Step], on_message: &[Step], flush_time: Duration) -> [String; 2] {
+    let plain_script = Rc::<Script>::default();
+    let plain = Probe::new(&plain_script).start();
+    let bench = Bench::new(RestartPolicy::forever());
+
+    let probes = [(&plain, &plain_script), (&bench.probe, &bench.script)];
+    for (probe, script) in probes {
+        script.on_start.replace(on_start.to_vec());
+        script.flush_time.set(flush_time);
+        probe.do_send(Do([&[Step::Note("first")], on_message].concat()));
+        probe.do_send(note("second"));
+    }
+    sleep(secs(1)).await;
+    for (probe, _) in probes {
+        probe.do_send(Do(vec![Step::Note("last"), Step::Stop]));
+    }
+    sleep(secs(1)).await;
+
+    // Only the supervisor calls `boot`.
+    probes.map(|(_, script)| script.take_calls().replace(" boot(1)", ""))
+}
+
+/// Leaves out the calls of notifications, timers and streams.
+fn without_background_calls(calls: &str) -> Vec<&str> {
+    calls.split(' ').filter(|call| !["notified(1)", "timer(1)", "item(1)"].contains(call)).collect()
+}
+
+/// Returns all sequences of up to two steps.
+fn short_scripts() -> Vec<Vec<Step>> {
+    use Step::*;
+    let steps = [Notify, Timer, Stream, EndingStream, Wait, SendToSelf, Stop, Terminate];
+    let pairs = steps.iter().flat_map(|first| steps.map(|second| vec![*first, second]));
+    pairs.chain(steps.map(|step| vec![step])).chain([vec![]]).collect()
+}
+
+#[test]
+fn supervised_actor_makes_the_calls_of_a_plain_actor_in_the_same_order() {
+    let scripts = short_scripts();
+    let cases =
+        scripts.iter().flat_map(|on_start| scripts.iter().map(move |on_message| (on_start, on_message)));
+    paused(async {
+        for (on_start, on_message) in
+            cases.filter(|(on_start, on_message)| on_start.len() + on_message.len() <= 3)
+        {
+            for flush_time in [Duration::ZERO, ms(50)] {
+                let [plain, supervised] = plain_and_supervised(on_start, on_message, flush_time).await;
+                let case = format!("{on_start:?} {on_message:?} {flush_time:?}");
+
+                // Around a wait, background work can take another turn. That moves the stop of an ending stream too.
+                let waits = on_message.contains(&Step::Wait) || !flush_time.is_zero();
+                let has_ending_stream =
+                    on_start.contains(&Step::EndingStream) || on_message.contains(&Step::EndingStream);
+                if !waits {
+                    assert_eq!(supervised, plain, "{case}");
+                } else if !has_ending_stream {
+                    assert_eq!(
+                        without_background_calls(&supervised),
+                        without_background_calls(&plain),
+                        "{case}"
+                    );
+                }
+            }
+        }
+    });
+}
+
+#[test]
+fn after_a_wait_a_notification_can_precede_the_next_message() {
+    paused(async {
+        let [plain, supervised] =
+            plain_and_supervised(&[], &[Step::Notify, Step::Wait], Duration::ZERO).await;
+        assert!(plain.contains("waited(1) second(1) notified(1)"), "{plain}");
+        assert!(supervised.contains("waited(1) notified(1) second(1)"), "{supervised}");
+    });
+}
+
+#[test]
+fn handler_that_cancels_its_own_handle_gets_further_messages() {
+    paused(async {
+        let [plain, supervised] = plain_and_supervised(&[], &[Step::CancelOwnHandle], Duration::ZERO).await;
+        assert!(plain.contains("second(1) last(1)"), "{plain}");
+        assert_eq!(supervised, plain);
+    });
+}
+
+#[test]
+fn restart_drops_the_old_instance_and_then_starts_a_new_one() {
+    paused(async {
+        let bench = Bench::started().await;
+        bench.script.on_start.replace(vec![Step::Wait, Step::Timer]);
+        let weak = bench.probe.downgrade();
+
+        let calls = bench.calls_after_panic().await;
+        assert!(calls.starts_with("restarting(1) drop(1) new(2) started(2) waited(2) boot(2) "), "{calls}");
+        assert!(["queued(2)", "scheduled(2)", "timer(2)"].iter().all(|call| calls.contains(call)), "{calls}");
+
+        drop(bench.probe);
+        weak.upgrade().unwrap().send(Do(vec![Step::SendToSelf])).await.unwrap();
+        sleep(ms(1)).await;
+        assert_eq!(bench.script.take_calls(), "own(2)");
+    });
+}
+
+#[test]
+fn old_instance_keeps_its_guards_during_the_backoff() {
+    paused(async {
+        let bench =
+            Bench::new(RestartPolicy { immediate: 0, first_delay: secs(1), ..RestartPolicy::forever() });
+        bench.probe.send(poison()).await.unwrap_err();
+        bench.script.take_calls();
+
+        sleep(ms(990)).await;
+        assert_eq!(bench.script.take_calls(), "");
+        sleep(ms(20)).await;
+        assert_eq!(bench.script.take_calls(), "restarting(1) drop(1) new(2) started(2) boot(2) scheduled(2)");
+    });
+}
+
+#[test]
+fn restart_survives_a_panic_in_each_of_its_steps() {
+    let cases = [
+        ("restarting", "new(2) started(2) boot(2) queued(2)"),
+        ("drop", "new(2) started(2) boot(2) queued(2) scheduled(2)"),
+        ("new", "new(2) new(3) started(3) boot(3) queued(3) scheduled(3)"),
+        (
+            "started",
+            "new(2) started(2) restarting(2) drop(2) new(3) started(3) boot(3) queued(3) scheduled(3)",
+        ),
+        (
+            "boot",
+            "new(2) started(2) boot(2) restarting(2) drop(2) new(3) started(3) boot(3) queued(3) scheduled(3)",
+        ),
+    ];
+    for (step, expected) in cases {
+        Log::of(async |log| {
+            let bench = Bench::started().await;
+            bench.script.failing.borrow_mut().push(step);
+            assert_eq!(bench.calls_after_panic().await, format!("restarting(1) drop(1) {expected}"));
+
+            // The panic is reported either as a restart or in the log.
+            let logged = log.with(&format!("planned panic in {step}")).len();
+            assert_eq!(bench.restarts.get() as usize + logged, 2, "{step}");
+        });
+    }
+}
+
+#[test]
+fn broken_start_backs_off() {
+    for step in ["new", "started", "boot"] {
+        paused(async {
+            let bench = Bench::started().await;
+            bench.script.failing.replace(vec![step; 100]);
+            bench.probe.do_send(poison());
+
+            sleep(secs(3)).await;
+            let restarts = bench.restarts.get();
+            sleep(secs(10)).await;
+            assert!(restarts <= 15, "{step}: {restarts}");
+            assert!((10..=40).contains(&(bench.restarts.get() - restarts)), "{step}: {:?}", bench.restarts);
+            bench.script.failing.take();
+        });
+    }
+}
+
+#[test]
+fn start_that_sends_itself_a_good_and_a_bad_message_does_not_spin() {
+    paused(async {
+        let bench = Bench::new(RestartPolicy::forever());
+        bench.script.on_start.replace(vec![Step::SendToSelf, Step::SendPanicToSelf]);
+        sleep(secs(1)).await;
+        assert!((50..=110).contains(&bench.restarts.get()), "{:?}", bench.restarts);
+    });
+}
+
+#[test]
+fn good_requests_are_answered_while_every_twentieth_request_panics() {
+    paused(async {
+        let bench = Bench::started().await;
+        let mut requests = Vec::new();
+        for number in 1..=2000 {
+            if number % 20 == 0 {
+                bench.probe.do_send(poison());
+            } else {
+                requests.push(spawn(timeout(ms(100), bench.probe.send(note("good")))));
+            }
+            sleep(ms(5)).await;
+        }
+
+        sleep(secs(1)).await;
+        let responses = join_all(requests).await;
+        assert_eq!(responses.iter().filter(|response| !matches!(response, Ok(Ok(Ok(()))))).count(), 0);
+        assert_eq!(bench.restarts.get(), 100);
+    });
+}
+
+#[test]
+fn stop_warns_only_if_it_cuts_an_actor_off() {
+    for (flush_time, is_cut_off) in [(ms(990), false), (ms(1010), true)] {
+        Log::of(async |log| {
+            let bench = Bench::started().await;
+            bench.script.flush_time.set(flush_time);
+            bench.supervisor.stop().await;
+
+            assert_eq!(bench.script.take_calls().contains("flushed"), !is_cut_off);
+            let lines = log.lines();
+            assert_eq!(lines.len(), usize::from(is_cut_off), "{lines:?}");
+            assert!(lines.iter().all(|line| line.level == Level::WARN && line.fields.contains("probe")));
+        });
+    }
+}
+
+#[test]
+fn panic_during_a_stop_is_logged() {
+    Log::of(async |log| {
+        let bench = Bench::started().await;
+        bench.script.failing.borrow_mut().push("stopping");
+        bench.supervisor.stop().await;
+        assert_eq!(log.with("planned panic in stopping").len(), 1);
+    });
+}
+
+#[test]
+fn end_of_a_child_whose_stream_has_ended_is_logged() {
+    Log::of(async |log| {
+        let bench = Bench::started().await;
+        bench.probe.do_send(Do(vec![Step::EndingStream]));
+        sleep(ms(10)).await;
+
+        assert_eq!(bench.script.take_calls(), "item(1) stopping(1) stopped(1) drop(1)");
+        let [line] = &log.with("actor has ended")[..] else { panic!("{:?}", log.lines()) };
+        assert!(line.fields.contains("probe"), "{line:?}");
+    });
+}
+
+#[test]
+fn siblings_outlive_the_arbiter_of_a_child_only_if_the_policy_never_gives_up() {
+    for (policy, survives) in [(RestartPolicy::forever(), true), (RestartPolicy::default(), false)] {
+        Log::of(async |log| {
+            let bench = Bench::new(policy);
+            let supervisor = bench.supervisor.clone();
+            let run_child = async move {
+                let child = supervisor.supervise("elsewhere", 16, || Probe::new(&Rc::default()));
+                child.send(note("first")).await.unwrap();
+            };
+            std::thread::spawn(move || System::new().block_on(run_child)).join().unwrap();
+
+            let ended = timeout(secs(5), bench.supervisor.ended()).await.ok();
+            assert_eq!(ended, (!survives).then_some(Ended::GaveUp { actor: "elsewhere" }));
+            assert_eq!(bench.probe.send(note("later")).await.is_ok(), survives);
+            assert!(log.with("actor has ended")[0].fields.contains("its arbiter has stopped"));
+        });
+    }
+}
