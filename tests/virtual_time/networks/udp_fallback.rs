@@ -2,7 +2,9 @@
 
 use actix_memberlist::MemberState::Dead;
 use actix_memberlist::testing::memory::Link;
+use actix_memberlist::{Config, Wire};
 use memberlist_tests::campaign::seeds;
+use memberlist_tests::log::{Line, Log};
 use memberlist_tests::networks::Environment::{Plain, UdpBlocked};
 use memberlist_tests::{World, addr, paused, secs};
 use tokio::time::sleep;
@@ -91,4 +93,33 @@ fn peers_of_two_hosts_without_udp_do_not_fall_back() {
         let changed = world.wait_until(secs(120), |world| in_fallback(world) != [1, 3]).await;
         assert!(changed.is_none(), "{:?}", in_fallback(&world));
     });
+}
+
+const BLOCKED_WARNING: &str = "check that UDP is not blocked";
+
+#[test]
+fn lossy_network_causes_no_warning_about_blocked_udp() {
+    Log::of(async |log| {
+        let world = World::cluster(1, Config::lan(), 10).await;
+        world.network.set_default(Link { loss: 0.01, ..Link::default() });
+        sleep(secs(1800)).await;
+
+        let answered_over_tcp: u64 = world.nodes.iter().map(|node| node.metrics().udp_lost).sum();
+        assert!(answered_over_tcp > 100, "{answered_over_tcp}");
+        assert_eq!(log.with(BLOCKED_WARNING).len(), 0);
+    });
+}
+
+#[test]
+fn host_without_udp_causes_a_warning_on_either_wire() {
+    for wire in [Wire::Native, Wire::HashiCorp] {
+        Log::of(async |log| {
+            let world = World::cluster(1, Config { wire, ..Config::lan() }, 3).await;
+            world.network.set_udp_blocked(addr(2), true);
+            sleep(secs(15)).await;
+
+            let is_about_host = |line: &Line| line.fields.starts_with("node=n000 member=n002");
+            assert!(log.with(BLOCKED_WARNING).iter().any(is_about_host), "{wire:?}: {:?}", log.lines());
+        });
+    }
 }

@@ -28,6 +28,8 @@ pub(crate) enum AfterPing {
     Send(UntypedDatagram),
     /// Starts sending broadcasts to this member over a stream if the ping is not answered.
     FallBackToStreams(NodeId),
+    /// Pings this member again if the ping is not answered, and warns once `remaining` further pings have failed too.
+    ConfirmBlockedUdp { member: NodeId, remaining: u8 },
     /// Reports that UDP to this member is still blocked if the ping is not answered.
     ReportBlockedUdp(NodeId),
     /// Does nothing. The ping is a datagram, so an answer prevents or ends a fallback to streams.
@@ -101,6 +103,7 @@ impl Item for ToDetector {
                 AfterPing::Send(datagram) => datagram.bytes.len(),
                 AfterPing::Report(_)
                 | AfterPing::FallBackToStreams(_)
+                | AfterPing::ConfirmBlockedUdp { .. }
                 | AfterPing::ReportBlockedUdp(_)
                 | AfterPing::TestUdp => 0,
             },

@@ -315,7 +315,10 @@ impl FailureDetector {
         };
 
         // A test of UDP must bypass the usual route, which may be a packet stream.
-        let is_udp_test = matches!(follow_up, AfterPing::ReportBlockedUdp(_) | AfterPing::TestUdp);
+        let is_udp_test = matches!(
+            follow_up,
+            AfterPing::ConfirmBlockedUdp { .. } | AfterPing::ReportBlockedUdp(_) | AfterPing::TestUdp
+        );
         let via = if is_udp_test { Via::Udp } else { Via::Route };
         self.state.borrow_mut().pings.insert(seq, follow_up);
         if let Action::Send { to, run, messages, piggyback, report } = action {
@@ -344,14 +347,21 @@ impl FailureDetector {
             },
             AfterPing::FallBackToStreams(member) if result.is_err() => {
                 self.on_failed_udp_check(&member);
+                self.confirm_blocked_udp(&member, udp_checks::CONFIRMATIONS);
                 self.node.shared.command(ToQueue::StreamOnly(Box::new(member)));
+            }
+            AfterPing::ConfirmBlockedUdp { member, remaining } if result.is_err() => {
+                self.confirm_blocked_udp(&member, remaining);
             }
             AfterPing::ReportBlockedUdp(member) if result.is_err() => {
                 self.on_failed_udp_check(&member);
                 self.report_udp_loss(&member);
             }
             // An answered check needs no action here, because Transport records each ack that arrives over UDP.
-            AfterPing::FallBackToStreams(_) | AfterPing::ReportBlockedUdp(_) | AfterPing::TestUdp => {}
+            AfterPing::FallBackToStreams(_)
+            | AfterPing::ConfirmBlockedUdp { .. }
+            | AfterPing::ReportBlockedUdp(_)
+            | AfterPing::TestUdp => {}
         }
     }
 
@@ -479,6 +489,14 @@ impl FailureDetector {
 impl Actor for FailureDetector {
     type Context = Context<Self>;
 
+    fn started(&mut self, ctx: &mut Context<Self>) {
+        self.end_turn();
+
+        let inbox = self.node.shared.mailboxes.detector.clone();
+        let wakeups = Wakeups::new(inbox, self.timer.clone(), None);
+        Self::add_stream(wakeups, ctx);
+    }
+
     /// Drops the pending pings with their reply channels, so that their callers get an error.
     fn stopped(&mut self, _: &mut Context<Self>) {
         self.state.take();
@@ -487,15 +505,7 @@ impl Actor for FailureDetector {
 
 impl actix::Supervised for FailureDetector {}
 
-impl Child for FailureDetector {
-    fn boot(&mut self, ctx: &mut Context<Self>) {
-        self.end_turn();
-
-        let inbox = self.node.shared.mailboxes.detector.clone();
-        let wakeups = Wakeups::new(inbox, self.timer.clone(), None);
-        Self::add_stream(wakeups, ctx);
-    }
-}
+impl Child for FailureDetector {}
 
 impl StreamHandler<Wakeup> for FailureDetector {
     fn handle(&mut self, _: Wakeup, _: &mut Context<Self>) {

@@ -11,6 +11,10 @@ use crate::context::actor_messages::AfterPing;
 use crate::metrics::increment;
 use crate::runtime::{LogLine, Subject, log, logs};
 
+/// The number of further pings that must fail before a failed check causes a warning. With 1 % packet loss, one check
+/// in 50 fails, but only one in six million fails together with these pings.
+pub(super) const CONFIRMATIONS: u8 = 3;
+
 impl FailureDetector {
     /// Handles a probe that the member `id` answered only on a new connection. Either UDP has failed, or the
     /// packet stream that replaces UDP has stalled.
@@ -18,8 +22,8 @@ impl FailureDetector {
         if let Some(member) = self.member_on_stream(id) {
             self.node.local.abandon_stream(id, member.addr);
         } else {
+            increment(&self.node.core.counters.udp_lost);
             self.check_udp(id);
-            self.report_udp_loss(id);
         }
     }
 
@@ -81,11 +85,26 @@ impl FailureDetector {
         }
     }
 
-    /// Reports a member that answers pings over a stream but not by datagram.
-    pub(super) fn report_udp_loss(&self, id: &NodeId) {
-        let core = &self.node.core;
-        increment(&core.counters.udp_lost);
+    /// Pings the member `id` over UDP up to `count` times, and warns if no ping is answered.
+    pub(super) fn confirm_blocked_udp(&self, id: &NodeId, count: u8) {
+        let Some(member) = self.node.core.live_member(id) else { return };
+        match count.checked_sub(1) {
+            Some(remaining) => {
+                let follow_up = AfterPing::ConfirmBlockedUdp { member: id.clone(), remaining };
+                self.ping(id.clone(), member.addr, follow_up);
+            }
+            None => self.warn_of_blocked_udp(id),
+        }
+    }
 
+    /// Reports a member that still answers pings over its packet stream but not by datagram.
+    pub(super) fn report_udp_loss(&self, id: &NodeId) {
+        increment(&self.node.core.counters.udp_lost);
+        self.warn_of_blocked_udp(id);
+    }
+
+    fn warn_of_blocked_udp(&self, id: &NodeId) {
+        let core = &self.node.core;
         let addr = core.view.borrow().get(id.name()).map(|member| member.addr);
         let Some(addr) = addr else { return };
         let subject = Subject::node(id, addr);
