@@ -84,6 +84,57 @@ impl Default for Versions {
     }
 }
 
+/// The versions of a group of nodes, reduced to what decides whether all of them can talk to all of another group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct GroupVersions {
+    protocol: GroupRange,
+    delegate: GroupRange,
+}
+
+impl GroupVersions {
+    pub(crate) fn add(&mut self, versions: Versions) {
+        self.protocol.add(versions.protocol);
+        self.delegate.add(versions.delegate);
+    }
+
+    pub(crate) fn can_talk_to(self, other: Self) -> bool {
+        self.protocol.supports(other.protocol)
+            && other.protocol.supports(self.protocol)
+            && self.delegate.supports(other.delegate)
+            && other.delegate.supports(self.delegate)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct GroupRange {
+    /// The lowest version that all nodes support.
+    min: u8,
+    /// The highest version that all nodes support.
+    max: u8,
+    lowest_in_use: u8,
+    highest_in_use: u8,
+}
+
+/// An empty group supports every version, and uses none.
+impl Default for GroupRange {
+    fn default() -> Self {
+        Self { min: 0, max: u8::MAX, lowest_in_use: u8::MAX, highest_in_use: 0 }
+    }
+}
+
+impl GroupRange {
+    fn add(&mut self, range: VersionRange) {
+        self.min = self.min.max(range.min);
+        self.max = self.max.min(range.max);
+        self.lowest_in_use = self.lowest_in_use.min(range.current);
+        self.highest_in_use = self.highest_in_use.max(range.current);
+    }
+
+    fn supports(self, other: Self) -> bool {
+        self.min <= other.lowest_in_use && other.highest_in_use <= self.max
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -96,5 +147,27 @@ mod tests {
         }
         let newer = Versions::from_bytes([2, 3, 3, 0, 0, 0]);
         assert!(!Versions::CURRENT.can_talk_to(newer));
+    }
+
+    #[test]
+    fn groups_are_compatible_if_each_pair_of_their_nodes_is() {
+        let ranges = [[1, 1, 1], [1, 2, 1], [1, 2, 2], [2, 3, 2], [1, 3, 3]];
+        let by_delegate =
+            ranges.map(|[min, max, current]| Versions::from_bytes([1, 1, 1, min, max, current]));
+        let by_protocol =
+            ranges.map(|[min, max, current]| Versions::from_bytes([min, max, current, 0, 0, 0]));
+
+        for nodes in [by_delegate, by_protocol] {
+            let subset = |mask: u32| (0..nodes.len()).filter(move |i| mask >> i & 1 == 1).map(|i| nodes[i]);
+            let group = |mask| {
+                let mut group = GroupVersions::default();
+                subset(mask).for_each(|versions| group.add(versions));
+                group
+            };
+            for (left, right) in (0..32).flat_map(|left| (0..32).map(move |right| (left, right))) {
+                let expected = subset(left).all(|own| subset(right).all(|other| own.can_talk_to(other)));
+                assert_eq!(group(left).can_talk_to(group(right)), expected, "{left:05b} and {right:05b}");
+            }
+        }
     }
 }

@@ -11,6 +11,7 @@ use rand::Rng;
 
 use crate::config::Config;
 use crate::membership::table::Members;
+use crate::membership::versions::GroupVersions;
 use crate::membership::{Member, MemberState, NodeId, View, canonical};
 use crate::wire::Wire;
 use crate::wire::message::{Alive, Remembered};
@@ -129,8 +130,8 @@ fn full_state_record(member: &Member, local: &Member, wire: Wire) -> Remembered 
     record
 }
 
-/// Checks that a peer's protocol versions are compatible with the local node's. The peer's state may list
-/// other members with incompatible versions, but these do not fail the exchange.
+/// Checks that a peer's protocol versions are compatible with the local node's. [`admit_members`] checks
+/// the other members.
 pub fn admit(members: &Members, header: &StateHeader) -> Result<(), Refusal> {
     // In HashiCorp's wire format, the sender cannot always be identified. Its versions are then unknown.
     if header.from.is_anybody() {
@@ -140,6 +141,27 @@ pub fn admit(members: &Members, header: &StateHeader) -> Result<(), Refusal> {
     let local_versions = members.local().versions;
     let is_compatible = header.versions.is_sound() && local_versions.can_talk_to(header.versions);
     if is_compatible { Ok(()) } else { Err(Refusal::Version) }
+}
+
+/// Checks that a join brings together no live members with incompatible versions, because they would have different
+/// member lists. Any other push/pull passes.
+///
+/// # Errors
+/// Returns [`Refusal::Version`] if a live member in `peer` is incompatible with a live member in `members`.
+pub fn admit_members(members: &Members, peer: &State) -> Result<(), Refusal> {
+    if !peer.header.join {
+        return Ok(());
+    }
+
+    let mut own_versions = GroupVersions::default();
+    own_versions.add(members.local().versions);
+    for member in members.members().iter() {
+        // A record with the peer's name may be that of its previous release.
+        if member.state.is_present() && member.name() != peer.header.from.name() {
+            own_versions.add(member.versions);
+        }
+    }
+    if own_versions.can_talk_to(peer.live_versions) { Ok(()) } else { Err(Refusal::Version) }
 }
 
 /// Checks that the peer's address is within the allowed networks. The local node itself always passes.

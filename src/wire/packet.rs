@@ -14,7 +14,7 @@ use super::hashicorp::packet::{EncryptionRule, HashiCorpCodec};
 use super::{Wire, WireError, compression};
 use crate::config::{Config, ConfigError};
 use crate::keyring::{EncryptionMode, Key, KeyId};
-use crate::membership::NodeId;
+use crate::membership::{NodeId, Versions};
 
 old_names!(wire::packet);
 
@@ -239,9 +239,31 @@ impl PacketCodec {
         body: &[u8],
         out: &mut Vec<u8>,
     ) -> Result<(), WireError> {
+        self.wrap_for(local_instance, receiver, None, body, out)
+    }
+
+    /// Like [`wrap`](Self::wrap), but also takes the receiver's versions, if known. In HashiCorp's format, they decide
+    /// whether the packet gets a checksum.
+    ///
+    /// # Errors
+    /// Returns [`WireError::Seal`] if encryption fails.
+    pub fn wrap_for(
+        &mut self,
+        local_instance: u64,
+        receiver: Option<u64>,
+        receiver_versions: Option<Versions>,
+        body: &[u8],
+        out: &mut Vec<u8>,
+    ) -> Result<(), WireError> {
         let should_encrypt = self.seals_out();
         if let Some(hashicorp) = &mut self.hashicorp {
-            return hashicorp.wrap(self.labels.own.as_bytes(), should_encrypt, body, out);
+            return hashicorp.wrap_for(
+                receiver_versions,
+                self.labels.own.as_bytes(),
+                should_encrypt,
+                body,
+                out,
+            );
         }
         out.clear();
 

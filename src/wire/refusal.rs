@@ -16,8 +16,10 @@ pub enum Refusal {
     /// The nodes use different wire formats.
     #[error("the peer uses another wire protocol; set the same `wire` on both nodes")]
     Wire,
-    /// The nodes have incompatible protocol versions.
-    #[error("the nodes have incompatible protocol versions; compare their releases and delegate_version")]
+    /// The nodes, or members that their join would bring together, have incompatible protocol versions.
+    #[error(
+        "the nodes or their peers have incompatible protocol versions; compare their releases and delegate_version"
+    )]
     Version,
     /// The nodes have different encryption keys.
     #[error("the two nodes have different keys, or only one of them has a key")]
@@ -29,7 +31,7 @@ pub enum Refusal {
     #[error("this node was removed from the cluster")]
     Removed,
     /// One node's address is outside the other node's allowed networks.
-    #[error("one of the two addresses is outside the networks that the other node allows")]
+    #[error("one of the two addresses is outside the networks that the other node allows in cidrs_allowed")]
     Address,
     /// The connection reached a different node or instance than intended.
     #[error("the address belongs to another node, or the peer has restarted")]

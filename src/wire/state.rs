@@ -22,6 +22,7 @@ pub use super::message::StateHeader;
 use super::native::{DecodedReply, SyncStep};
 pub use super::refusal::Refusal;
 use super::{Wire, WireError, hashicorp, native};
+use crate::membership::versions::GroupVersions;
 use crate::membership::{MemberState, NodeId, Versions, canonical};
 
 /// A node's encoded membership state, without the application state.
@@ -52,6 +53,8 @@ pub struct State {
     sender: Option<Box<Remembered>>,
     /// The member records that have the same name as the receiving node. Only the first few are kept.
     namesakes: Vec<Remembered>,
+    /// For a join, the versions of the live members, except those with the receiving node's name.
+    pub(crate) live_versions: GroupVersions,
 }
 
 /// A request for only part of the peer's membership state. The request is sent with a push/pull.
@@ -107,6 +110,7 @@ impl Unchecked {
             unread: VecDeque::new(),
             sender: None,
             namesakes: Vec::new(),
+            live_versions: GroupVersions::default(),
         };
         Self { state, sender_addr: None, offset: 0, unknown_start: 0, remaining }
     }
@@ -155,7 +159,9 @@ impl Unchecked {
 
             // A known record may still be the sender's, or have this node's name.
             self.identify_sender(&member);
-            if member.alive.id.name() == local_name && self.state.namesakes.len() < MAX_NAMESAKES {
+            if member.alive.id.name() != local_name {
+                self.note_versions(&member);
+            } else if self.state.namesakes.len() < MAX_NAMESAKES {
                 self.state.namesakes.push(member);
             }
         }
@@ -178,6 +184,13 @@ impl Unchecked {
             self.state.unread.push_back(records);
         }
         self.unknown_start = self.offset;
+    }
+
+    fn note_versions(&mut self, member: &Remembered) {
+        // A member with invalid versions is never added to the table, so it cannot split the cluster.
+        if self.state.header.join && member.state.is_present() && member.alive.versions.is_sound() {
+            self.state.live_versions.add(member.alive.versions);
+        }
     }
 
     /// Records `member` as the sender of this state if the member's address matches the sender's address. If
@@ -367,7 +380,11 @@ impl State {
 
         let (received, header_len) = match hashicorp::decode_state_header(&bytes)? {
             Ok(decoded) => decoded,
-            Err(reason) => return Ok(Err(Refusal::vetoed_by_peer(reason))),
+            Err(reason) => {
+                // This library sends the whole text of a veto, for the log of HashiCorp's memberlist.
+                let reason = reason.strip_prefix("vetoed: ").unwrap_or(reason);
+                return Ok(Err(Refusal::vetoed_by_peer(reason)));
+            }
         };
         let (members, user) = split_body(&bytes, header_len, received.user_state_len)?;
 

@@ -43,7 +43,13 @@ pub(crate) fn announce_leave(local: &NodeLocal, membership: &RefCell<MembershipS
     for member in recipients {
         // The codec adds the label and the encryption, for which it needs the instance numbers of both nodes.
         let recipient_instance = Some(member.id.run());
-        let wrapped = local.codec().wrap(local.run(), recipient_instance, &body, &mut datagram);
+        let wrapped = local.codec().wrap_for(
+            local.run(),
+            recipient_instance,
+            Some(member.versions),
+            &body,
+            &mut datagram,
+        );
         if wrapped.is_ok() {
             let _ = local.endpoint.try_send(&datagram, member.addr);
         }

@@ -11,7 +11,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use memberlist_protocol::gossip::{Gossip, Piggyback};
-use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::membership::{NodeId, Versions};
+use memberlist_protocol::wire::Wire;
 use memberlist_protocol::wire::message::Message;
 
 use crate::context::NodeLocal;
@@ -113,7 +114,7 @@ impl NodeLocal {
 
     fn send_via(&self, via: Via, to: SocketAddr, run: u64, body: &[u8], ping_seq: Option<u32>) {
         PACKET_BUFFER.with_borrow_mut(|packet| {
-            let is_encoded = self.wrap(run, body, packet);
+            let is_encoded = self.wrap(run, self.checksum_versions(to), body, packet);
             if !is_encoded {
                 return;
             }
@@ -148,7 +149,7 @@ impl NodeLocal {
     /// Sends `body` in a packet, without retrying. Returns whether the packet was sent.
     pub(crate) fn send_now(&self, to: SocketAddr, run: u64, body: &[u8]) -> bool {
         PACKET_BUFFER.with_borrow_mut(|packet| {
-            let is_encoded = self.wrap(run, body, packet);
+            let is_encoded = self.wrap(run, self.checksum_versions(to), body, packet);
             if !is_encoded {
                 return false;
             }
@@ -174,11 +175,29 @@ impl NodeLocal {
         is_queued
     }
 
+    /// Returns the versions of the member at `to`, if they decide whether its packets get a checksum. That is the case
+    /// only on HashiCorp's wire.
+    #[inline]
+    pub(crate) fn checksum_versions(&self, to: SocketAddr) -> Option<Versions> {
+        if self.core.config.wire != Wire::HashiCorp {
+            return None;
+        }
+        let view = self.core.view.borrow();
+        let member = view.alive().find(|member| member.addr == to)?;
+        Some(member.versions)
+    }
+
     /// Encodes `body` as a packet for the instance `run`, applying the label, encryption and checksum. Returns
     /// whether that succeeded.
-    pub(crate) fn wrap(&self, run: u64, body: &[u8], packet: &mut Vec<u8>) -> bool {
+    pub(crate) fn wrap(
+        &self,
+        run: u64,
+        versions: Option<Versions>,
+        body: &[u8],
+        packet: &mut Vec<u8>,
+    ) -> bool {
         let receiver_run = (run != NodeId::ANY_RUN).then_some(run);
-        let wrapped = self.codec().wrap(self.run(), receiver_run, body, packet);
+        let wrapped = self.codec().wrap_for(self.run(), receiver_run, versions, body, packet);
         if let Err(error) = wrapped {
             self.core.counters.count_drop(error);
         }

@@ -87,10 +87,10 @@ pub enum JoinError {
     #[error("{0} cannot be reached: {1}")]
     Unreachable(SocketAddr, String),
     /// The seed closed the connection without responding. This usually means that it has a different label or
-    /// key.
+    /// key, or that its `cidrs_allowed` excludes this node.
     #[error(
         "{0} closed the connection without responding; check that both nodes use the same wire protocol, \
-        label, key and version"
+        label, key and version, and that the seed's cidrs_allowed includes this node"
     )]
     NoAnswer(SocketAddr),
     /// The seed's response could not be decoded.

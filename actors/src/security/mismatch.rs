@@ -10,8 +10,8 @@ use memberlist_protocol::wire::WireError;
 use memberlist_protocol::wire::packet::Labels;
 use memberlist_protocol::wire::packet::header::{LABEL, PacketHeader, SEALED};
 
-use crate::Refusal;
 use crate::metrics::DropReason;
+use crate::public_types::errors::Refusal;
 use crate::runtime::rewritten_sources::is_local_proxy;
 use crate::runtime::{Core, LogLine, Subject, log, logs};
 use crate::security::keyring::Credentials;
@@ -160,7 +160,12 @@ pub(crate) fn refused(
 
 /// Returns a description of the protocol versions of an incompatible peer and of this node.
 fn compare_versions(peer: Versions, local: Versions) -> String {
-    format!("the peer uses {}; this node uses {}", describe_versions(peer), describe_versions(local))
+    let both =
+        format!("the peer uses {}; this node uses {}", describe_versions(peer), describe_versions(local));
+    if peer.is_sound() && peer.can_talk_to(local) {
+        return format!("{both}; the incompatible node is another live member");
+    }
+    both
 }
 
 fn describe_versions(versions: Versions) -> String {

@@ -11,6 +11,7 @@ use super::framing::{
 use super::messages::kind;
 use crate::config::Config;
 use crate::keyring::Key;
+use crate::membership::Versions;
 use crate::wire::WireError;
 use crate::wire::packet::header::CRC;
 use crate::wire::packet::packing::{MAX_PARTS, PacketMessages};
@@ -29,6 +30,9 @@ pub const MAX_TAKEN: usize = 20 << 20;
 /// Size of the header of a large application message, in bytes. The header consists of the kind byte and a
 /// MessagePack map that holds the payload length.
 const USER_HEADER_LEN: usize = 18;
+
+/// The first protocol version that supports checksums.
+const CHECKSUM_PROTOCOL: u8 = 5;
 
 /// Returns the maximum size of an application message that memberlist accepts on a stream, in bytes.
 /// `protocol` is the sender's protocol version.
@@ -50,7 +54,10 @@ pub enum EncryptionRule {
 pub struct HashiCorpCodec {
     encryption: HashiCorpEncryption,
     version: EncryptionVersion,
-    adds_checksum: bool,
+    /// Whether packets get a checksum if their receiver supports it.
+    allows_checksum: bool,
+    /// The protocol version that this node uses, and that every peer therefore supports.
+    protocol: u8,
     compresses: bool,
     /// A reused buffer for the messages of the outgoing packet.
     messages: Vec<u8>,
@@ -63,8 +70,8 @@ impl HashiCorpCodec {
         Self {
             encryption: HashiCorpEncryption::new(keys, salt),
             version: EncryptionVersion::of(config.hashicorp_protocol),
-            // Checksums require protocol version 5, because older nodes may not support them.
-            adds_checksum: config.packet_checksum && config.hashicorp_protocol >= 5,
+            allows_checksum: config.packet_checksum,
+            protocol: config.hashicorp_protocol,
             compresses: config.compress_packets,
             messages: Vec::new(),
         }
@@ -99,6 +106,18 @@ impl HashiCorpCodec {
         body: &[u8],
         out: &mut Vec<u8>,
     ) -> Result<(), WireError> {
+        self.wrap_for(None, label, should_encrypt, body, out)
+    }
+
+    /// Like [`wrap`](Self::wrap), for a receiver whose versions may be known.
+    pub(crate) fn wrap_for(
+        &mut self,
+        receiver: Option<Versions>,
+        label: &[u8],
+        should_encrypt: bool,
+        body: &[u8],
+        out: &mut Vec<u8>,
+    ) -> Result<(), WireError> {
         let parts = PacketMessages::of(body)?.collect::<Result<Vec<_>, _>>()?;
         self.messages.clear();
         put_compound(&parts, &mut self.messages).ok_or(WireError::TooLong)?;
@@ -109,7 +128,8 @@ impl HashiCorpCodec {
         out.clear();
         put_label(label, out);
         let content_start = out.len();
-        if self.adds_checksum {
+        let max_protocol = receiver.map_or(self.protocol, |versions| versions.protocol.max);
+        if self.allows_checksum && max_protocol >= CHECKSUM_PROTOCOL {
             put_checksum(&self.messages, out);
         }
         out.extend_from_slice(&self.messages);

@@ -243,6 +243,27 @@ fn packets_pass_with_each_label_key_and_version() {
 }
 
 #[test]
+fn checksum_depends_on_the_highest_version_of_the_receiver() {
+    let receiver = |max| Some(crate::membership::Versions::from_bytes([1, max, 2, 0, 0, 0]));
+    let cases = [(2, receiver(5), true), (2, receiver(4), false), (2, None, false), (5, None, true)];
+    for (hashicorp_protocol, receiver, has_checksum) in cases {
+        let config = Config { wire: Wire::HashiCorp, hashicorp_protocol, ..Config::lan() };
+        let mut body = vec![0; 1400];
+        let mut packer = Packer::body(&mut body).speaking(Wire::HashiCorp);
+        assert!(packer.push(&golden()[0].0));
+
+        let mut packet = Vec::new();
+        let mut codec = codec(&config, "", &[], EncryptionMode::Required);
+        codec.wrap_for(1, None, receiver, packer.written().unwrap(), &mut packet).unwrap();
+        assert_eq!(
+            packet[0] == messages::kind::HAS_CRC,
+            has_checksum,
+            "{hashicorp_protocol} to {receiver:?}"
+        );
+    }
+}
+
+#[test]
 fn full_packet_with_overhead_fits_size_limit() {
     for protocol in [1, 5] {
         let config = Config { wire: Wire::HashiCorp, hashicorp_protocol: protocol, ..Config::lan() };

@@ -7,12 +7,13 @@ use std::process::{Command, Stdio};
 use std::thread;
 
 use actix::Message;
+use actix_memberlist::testing::memory::Tap;
 use actix_memberlist::{
-    Broadcast, Config, Key, Keyring, MemberState, PeerMessage, SendError, Sender, UserBytes, Wire,
+    Admit, Broadcast, Config, Key, Keyring, MemberState, PeerMessage, SendError, Sender, UserBytes, Wire,
 };
 use bytes::Bytes;
 use memberlist_tests::programs;
-use memberlist_tests::recorder::record;
+use memberlist_tests::recorder::{Recorder, record};
 use memberlist_tests::{World, addr, paused, secs};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -212,5 +213,52 @@ mod real_time {
         {
             assert!(sound.iter().any(|row| row["messages"].to_string().contains(text)), "{text}");
         }
+    }
+}
+
+#[test]
+fn node_with_the_name_of_its_seed_is_refused_and_stays_unready() {
+    for size in [1, 3] {
+        paused(async {
+            let world = World::cluster(5, config(), size).await;
+            let namesake = world.renamed(7, "n000").seeds("10.0.0.1:7946").start().await.unwrap();
+            let refused = namesake.join(&["10.0.0.1:7946"]).await.unwrap_err();
+            assert!(refused.to_string().contains("another member of that name"), "{size}: {refused}");
+
+            sleep(secs(60)).await;
+            assert!(!namesake.readiness().is_ready(), "{size}");
+            assert_eq!(namesake.view().alive_count(), 1, "{size}");
+        });
+    }
+}
+
+#[test]
+fn veto_is_named_once_in_the_error() {
+    paused(async {
+        let world = World::new(5, config());
+        let gate = Recorder::spawn(|_: Admit| Err("no guests".to_owned()));
+        let _seed = world.builder(0).admit(gate.recipient()).start().await.unwrap();
+        let guest = world.builder(1).start().await.unwrap();
+
+        let refused = guest.join(&["10.0.0.1:7946"]).await.unwrap_err().to_string();
+        assert!(refused.ends_with("refused: vetoed: no guests"), "{refused}");
+    });
+}
+
+#[test]
+fn packets_to_members_have_a_checksum_unless_it_is_turned_off() {
+    const HAS_CHECKSUM: u8 = 12;
+    for packet_checksum in [true, false] {
+        paused(async {
+            let world = World::cluster(5, Config { packet_checksum, ..config() }, 3).await;
+            let tap = Tap::default();
+            world.network.tap(tap.clone());
+            world.nodes[0].peers()[0].cast_bytes(Bytes::from_static(b"cast")).unwrap();
+            sleep(secs(5)).await;
+
+            let datagrams = tap.datagrams();
+            assert!(datagrams.len() > 10);
+            assert!(datagrams.iter().all(|datagram| (datagram.bytes[0] == HAS_CHECKSUM) == packet_checksum));
+        });
     }
 }

@@ -7,7 +7,9 @@ use std::pin::Pin;
 use std::task::{Context as Cx, Poll};
 
 use actix_memberlist::network::{Binding, Connection, Host, Interface, Network, SystemNetwork};
-use actix_memberlist::{Cluster, Config, JoinError, MemberState, Refusal, StartError, Until, VersionRange};
+use actix_memberlist::{
+    Cluster, Config, JoinError, MemberState, Refusal, StartError, Until, VersionRange, Wire,
+};
 use memberlist_tests::altered_network::{Alteration, Altered};
 use memberlist_tests::loopback::started;
 use memberlist_tests::{World, addr, paused, secs};
@@ -98,6 +100,7 @@ fn member_with_a_disallowed_address_is_refused_over_an_allowed_stream() {
         let liar = liar.start().await.expect("a node starts");
         assert_eq!(join(&liar, "10.1.0.1").await, Err(JoinError::Refused(Refusal::Address)));
         assert_eq!(join(&a, "10.1.0.9").await, Err(JoinError::Refused(Refusal::Address)));
+        assert!(Refusal::Address.to_string().contains("cidrs_allowed"));
         assert_eq!(names(&a), ["a"]);
         assert_eq!(dropped(&a, "refused_address"), 2);
     });
@@ -109,7 +112,8 @@ fn empty_network_list_isolates_a_node_and_self_denial_stops_its_start() {
         let world = World::new(14, Config::lan());
         let alone = node(&world, "alone", "10.1.0.1:7946", allowing(&[])).await;
         let other = node(&world, "other", "10.1.0.2:7946", Config::lan()).await;
-        assert!(join(&other, "10.1.0.1").await.is_err());
+        let refused = join(&other, "10.1.0.1").await.unwrap_err();
+        assert!(refused.to_string().contains("cidrs_allowed"), "{refused}");
         assert!(matches!(join(&alone, "10.1.0.2").await, Err(JoinError::NotAllowed(_))));
         assert_eq!((names(&alone), alone.view().local().state), (vec!["alone".into()], MemberState::Alive));
 
@@ -140,6 +144,48 @@ fn incompatible_version_is_refused_on_both_sides() {
 }
 
 #[test]
+fn join_is_refused_while_any_live_member_is_incompatible() {
+    for wire in [Wire::Native, Wire::HashiCorp] {
+        paused(async {
+            let world = World::new(5, Config::lan());
+            let config = |min, max, current| Config { wire, ..speaking(min, max, current) };
+            let old = node(&world, "old", "10.0.0.1:7946", config(1, 1, 1)).await;
+            let both = node(&world, "both", "10.0.0.2:7946", config(1, 2, 1)).await;
+            let new = node(&world, "new", "10.0.0.3:7946", config(1, 2, 2)).await;
+            join(&both, "10.0.0.1").await.expect("the versions are compatible");
+
+            for (dialler, at) in [(&new, "10.0.0.2"), (&both, "10.0.0.3")] {
+                let refused = join(dialler, at).await.unwrap_err();
+                assert!(refused.to_string().contains("incompatible protocol versions"), "{refused}");
+            }
+            tokio::time::sleep(secs(60)).await;
+            assert_eq!(
+                [&old, &both, &new].map(names),
+                [vec!["both", "old"], vec!["both", "old"], vec!["new"]]
+            );
+
+            old.leave(secs(5)).await.expect("the node is running");
+            join(&new, "10.0.0.2").await.expect("the incompatible member has left");
+        });
+    }
+}
+
+#[test]
+fn last_old_member_can_restart_with_a_version_that_it_did_not_support() {
+    paused(async {
+        let world = World::new(5, Config::lan());
+        let old = node(&world, "web", "10.0.0.1:7946", speaking(1, 1, 1)).await;
+        let _both = node(&world, "both", "10.0.0.2:7946", speaking(1, 2, 1)).await;
+        join(&old, "10.0.0.2").await.expect("the versions are compatible");
+
+        old.shutdown().await;
+        let new = node(&world, "web", "10.0.0.1:7946", speaking(1, 2, 2)).await;
+        join(&new, "10.0.0.2").await.expect("the previous instance does not count");
+    });
+}
+
+/// Such a cluster forms if an incompatible member returns after it was declared dead.
+#[test]
 fn member_between_two_versions_spreads_neither_to_the_other() {
     paused(async {
         let world = World::new(5, Config::lan());
@@ -147,7 +193,10 @@ fn member_between_two_versions_spreads_neither_to_the_other() {
         let both = node(&world, "both", "10.0.0.2:7946", speaking(1, 2, 1)).await;
         let new = node(&world, "new", "10.0.0.3:7946", speaking(1, 2, 2)).await;
         join(&both, "10.0.0.1").await.expect("the versions are compatible");
-        join(&new, "10.0.0.2").await.expect("the versions are compatible");
+        world.network.unplug(addr(0));
+        tokio::time::sleep(secs(20)).await;
+        join(&new, "10.0.0.2").await.expect("the incompatible member is dead");
+        world.network.plug_in(addr(0));
         tokio::time::sleep(secs(120)).await;
         let expected = [vec!["both", "old"], vec!["both", "new", "old"], vec!["both", "new"]];
         assert_eq!([&old, &both, &new].map(names), expected);

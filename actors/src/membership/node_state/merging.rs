@@ -149,6 +149,7 @@ impl NodeState {
         let config = &self.node.core.config;
         let mut state = self.state.borrow_mut();
         push_pull::admit(&state.members, &peer_state.header)?;
+        push_pull::admit_members(&state.members, peer_state)?;
 
         // Check the peer's own record, if its state has one. A dialling peer must not use another member's name.
         let sender = peer_state.sender().map_err(|_| Refusal::Wire)?;
@@ -163,8 +164,11 @@ impl NodeState {
 
         // Check that the peer lists no rival, which is another node with this node's name. If the wire protocol has no
         // instance IDs, an outdated record of this node can look like a rival, so only this node's own joins are
-        // checked.
-        let can_detect_rival = config.wire.has_instances() || reason == Some(PushPull::Join);
+        // checked, and the responses of the rival itself.
+        let is_from_namesake =
+            reason.is_some() && peer_state.header.from.name() == state.members.local().name();
+        let can_detect_rival =
+            config.wire.has_instances() || reason == Some(PushPull::Join) || is_from_namesake;
         if can_detect_rival && let Some(rival) = push_pull::rival(state.members.local(), peer_state) {
             state.report_conflict(rival);
             return Err(Refusal::NameTaken);

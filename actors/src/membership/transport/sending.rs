@@ -138,6 +138,7 @@ impl Transport {
         let node = &self.node;
         let from = node.core.view.borrow().local().id.clone();
         let uses_stream = packets.front().is_some_and(|packet| node.local.uses_stream(packet.to.addr));
+        let versions = packets.front().and_then(|packet| node.local.checksum_versions(packet.to.addr));
 
         while let Some(packet) = packets.pop_front() {
             let mut packer = Packer::body(body_buffer).speaking(node.core.config.wire);
@@ -150,7 +151,7 @@ impl Transport {
 
             // Add the label, encryption and checksum.
             let len = packer.len();
-            let is_wrapped = node.local.wrap(packet.to.run, &body_buffer[..len], packet_buffer);
+            let is_wrapped = node.local.wrap(packet.to.run, versions, &body_buffer[..len], packet_buffer);
             if !is_wrapped {
                 node.shared.datagrams.recycle(packet);
                 continue;

@@ -277,7 +277,8 @@ async fn read_rejection(stream: &mut FramedStream<'_>) -> Option<StreamError> {
     }
 }
 
-/// Returns the peer's state, unless the exchange has failed or has not reached another running node.
+/// Returns the peer's state, unless the exchange has failed or has not reached another running node. A state that
+/// lists another node with this node's name is refused later, by its merge.
 fn accept_response(
     node: &TransportNode,
     addr: SocketAddr,
@@ -289,6 +290,12 @@ fn accept_response(
         Err(failure) => return Err(exchange_error(node, addr, failure)),
     };
 
+    // On HashiCorp's wire an ID is only a name, so the address tells another node of that name from this node.
+    let local = node.core.view.borrow().local().clone();
+    if push_pull::rival(&local, &peer_state).is_some() {
+        return Ok(peer_state);
+    }
+
     // HashiCorp's memberlist listens before it has its own record. Its state is then empty, or lists only
     // this node from an earlier attempt.
     let records_with_own_name = peer_state.namesakes().len();
@@ -296,7 +303,7 @@ fn accept_response(
     if lists_no_other_node && node.core.config.wire.answers_while_starting() {
         return Err(JoinError::Unreachable(addr, "the peer is still starting".into()));
     }
-    if peer_state.header.from == node.core.view.borrow().local().id {
+    if peer_state.header.from == local.id {
         return Err(JoinError::Oneself);
     }
     Ok(peer_state)
