@@ -255,6 +255,11 @@ pub enum NodeEvent {
         /// [`Config::max_state_size`](crate::Config::max_state_size).
         max: usize,
     },
+    /// Peers have declared this node dead, for example after a pause or a partition, and the node is rejoining.
+    ///
+    /// Those peers have seen this node's [addresses](crate::Remote::ended) end, although the addresses still work.
+    /// Repeat the subscriptions that gave them out.
+    DeclaredDead,
 }
 
 impl NodeEvent {
@@ -272,6 +277,7 @@ impl NodeEvent {
             Self::Stalled { .. } => "stalled",
             Self::GaveUp { .. } => "gave_up",
             Self::Stopped => "stopped",
+            Self::DeclaredDead => "declared_dead",
         }
     }
 }

@@ -69,7 +69,7 @@ impl Serialize for NodeEvent {
                 event.serialize_entry("seconds", &since.as_secs_f64())?;
             }
             Self::GaveUp { actor } => event.serialize_entry("actor", actor)?,
-            Self::Reachable | Self::Stopped => {}
+            Self::Reachable | Self::Stopped | Self::DeclaredDead => {}
         }
         event.end()
     }
@@ -214,6 +214,7 @@ mod tests {
         let failed = vec![("db".to_owned(), JoinError::Timeout)];
         let failures = json!([{ "seed": "db", "error": "timed out" }]);
         for (event, json) in [
+            (NodeEvent::DeclaredDead, json!({ "event": "declared_dead" })),
             (NodeEvent::Joined { members: 3 }, json!({ "event": "found_cluster", "members": 3 })),
             (NodeEvent::Alone { failed }, json!({ "event": "alone", "failed": failures })),
             (NodeEvent::Oldest { member: None }, json!({ "event": "oldest", "member": null })),

@@ -11,6 +11,7 @@ use memberlist_protocol::membership::{Accusation, Evidence, Member, MemberState,
 
 use crate::context::actor_messages::{ToDetector, ToState};
 use crate::metrics::{Counters, increment};
+use crate::public_types::NodeEvent;
 use crate::runtime::{LogLine, Subject, log, logs};
 
 use super::{MembershipState, NodeState};
@@ -212,7 +213,7 @@ impl NodeState {
         log!(self.node.core, LogLine::Suspected, info, %by, %evidence, "a peer suspected this node; refuting");
     }
 
-    /// Logs that peers have declared this node dead, and makes a flapping node pause its work. Does nothing if
+    /// Reports that peers have declared this node dead, and makes a flapping node pause its work. Does nothing if
     /// `id` is not this node. A death is reported once per incarnation, even if this node has already refuted
     /// a suspicion in that incarnation.
     ///
@@ -251,6 +252,7 @@ impl NodeState {
             "peers declared this node dead; refuting (possible causes: process pause, overload, \
                 partition)"
         );
+        self.node.core.node_events.publish(&NodeEvent::DeclaredDead);
     }
 
     /// Counts the membership update in an inbox message for the test hooks.
