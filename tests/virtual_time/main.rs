@@ -48,6 +48,8 @@ mod scheduled_jobs;
 #[cfg(feature = "full")]
 mod service_registry;
 #[cfg(feature = "full")]
+mod silent_mistakes;
+#[cfg(feature = "full")]
 mod starts;
 #[cfg(feature = "full")]
 mod state_faults;

@@ -32,7 +32,7 @@ use crate::public_types::trace_hook::TraceHook;
 use crate::public_types::upload::Upload;
 use crate::public_types::{Admit, MemberEvent, NodeEvent, Replay, SharedState, StartError, UserBytes};
 use crate::runtime::store::{ConfiguredStore, FileStore, Store};
-use crate::runtime::thread;
+use crate::runtime::{logs, thread};
 use crate::security::Keyring;
 use crate::security::keyring::KeyringFile;
 use crate::test_hooks::fail_points::Hooks;
@@ -115,6 +115,8 @@ impl ClusterBuilder {
             registrations: Vec::new(),
             shared_values: Vec::new(),
             argument_error: None,
+            ignored: Vec::new(),
+            config_variables: Vec::new(),
             is_from_env: false,
             is_agent: false,
         };
@@ -123,7 +125,12 @@ impl ClusterBuilder {
 
     /// Sets the protocol settings, usually to one of the presets [`Config::lan`], [`Config::wan`] or
     /// [`Config::local`]. The default is `lan`.
+    ///
+    /// This replaces `MEMBERLIST_PRESET` and `MEMBERLIST_DEAD_RETENTION`, and the node warns if one of them is set.
     pub fn config(mut self, config: Config) -> Self {
+        if config != *self.plan.config {
+            self.plan.ignored.append(&mut self.plan.config_variables);
+        }
         self.plan.config = Arc::new(config);
         self
     }
@@ -231,7 +238,17 @@ impl ClusterBuilder {
     }
 
     /// Sets the cluster's encryption keys. Later changes to the keyring also apply to this node.
+    ///
+    /// This replaces the keys of an earlier call or of the environment, with a warning.
     pub fn keyring(mut self, keyring: Keyring) -> Self {
+        if let Some(earlier) = &self.plan.keyring {
+            let keys = keyring.list();
+            if earlier.list().iter().any(|key| !keys.contains(key)) {
+                self.plan
+                    .ignored
+                    .push("the keys from MEMBERLIST_KEY, its file, or an earlier `key` or `keyring`");
+            }
+        }
         self.plan.keyring = Some(keyring);
         self
     }
@@ -346,7 +363,7 @@ impl ClusterBuilder {
     }
 
     /// Sets the actor that decides whether to admit new members; see [`Admit`]. By default, all members are
-    /// admitted.
+    /// admitted. A node has only one such actor, so a second call replaces the first, with a warning.
     ///
     /// ```
     /// use actix::prelude::*;
@@ -375,6 +392,9 @@ impl ClusterBuilder {
     /// ```
     #[doc(alias = "AliveDelegate", alias = "NotifyAlive", alias = "MergeDelegate", alias = "NotifyMerge")]
     pub fn admit(mut self, to: Recipient<Admit>) -> Self {
+        if self.plan.admit.as_ref().is_some_and(|earlier| *earlier != to) {
+            self.plan.ignored.push("the actor of an earlier `admit`");
+        }
         self.plan.admit = Some(to);
         self
     }
@@ -410,7 +430,8 @@ impl ClusterBuilder {
         self.register(Registration::messages(DEFAULT_HANDLER, None, to))
     }
 
-    /// Registers a handler that receives each message with its sender; see [`Cluster::serve_from`].
+    /// Registers a handler that receives each message with its sender; see [`Cluster::serve_from`]. Prefer
+    /// [`serve_requests`](Self::serve_requests).
     pub fn serve_from<M: PeerMessage>(self, to: Recipient<FromPeer<M>>) -> Self {
         self.register(Registration::messages_from(DEFAULT_HANDLER, to))
     }
@@ -494,7 +515,7 @@ impl ClusterBuilder {
     /// [`key`](Self::key). If only one of two nodes uses TLS, they can neither push/pull nor open a link.
     /// Both nodes log the mismatch.
     #[cfg(feature = "tls")]
-    pub fn tls(mut self, tls: crate::Tls) -> Self {
+    pub fn tls(mut self, tls: crate::tls::Tls) -> Self {
         self.plan.tls = Some(tls);
         self
     }
@@ -660,6 +681,7 @@ impl ClusterBuilder {
     pub async fn start(self) -> Result<Cluster, StartError> {
         let advertised = self.check_settings()?;
         self.check_actors()?;
+        self.warn_of_ignored_settings();
         let plan = self.plan.with_faults();
 
         // The startup runs on the node's own thread, which is the application's arbiter or a new thread.
@@ -692,6 +714,13 @@ impl ClusterBuilder {
         match self.plan.check() {
             Err(error) if self.plan.is_from_env => Err(environment::mention_variable(error)),
             result => result,
+        }
+    }
+
+    fn warn_of_ignored_settings(&self) {
+        for ignored in &self.plan.ignored {
+            let node = logs::name(&self.plan.name);
+            tracing::warn!(%node, ignored, "a setting is ignored, because a later builder call has replaced it");
         }
     }
 

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use memberlist_protocol::config::address::DEFAULT_PORT;
 use memberlist_protocol::config::{Config, ConfigError};
 use memberlist_protocol::keyring::EncryptionMode;
-use memberlist_protocol::membership::member::{MAX_META, MemberError};
+use memberlist_protocol::membership::member::MAX_META;
 use memberlist_protocol::membership::{Tags, canonical, check_name};
 use memberlist_protocol::wire::message::Ack;
 use memberlist_protocol::wire::packet::Labels;
@@ -59,7 +59,7 @@ pub(crate) struct StartPlan {
     pub(crate) network: Arc<dyn Network>,
     pub(crate) network_kind: NetworkKind,
     #[cfg(feature = "tls")]
-    pub(crate) tls: Option<crate::Tls>,
+    pub(crate) tls: Option<crate::tls::Tls>,
     pub(crate) resolver: Arc<dyn Resolver>,
     pub(crate) seed_sources: Vec<SeedSource>,
     /// Whether `MEMBERLIST_JOIN` is set, even if it is empty.
@@ -84,6 +84,10 @@ pub(crate) struct StartPlan {
     pub(crate) shared_values: Vec<(&'static str, Attach)>,
     /// The error for the first invalid builder argument.
     pub(crate) argument_error: Option<ConfigError>,
+    /// Describes the settings that a later builder call has replaced, for the warnings at the start.
+    pub(crate) ignored: Vec<&'static str>,
+    /// The variables that have shaped `config`. They are ignored if the application replaces it.
+    pub(crate) config_variables: Vec<&'static str>,
     /// Whether the builder was created by `from_env`, in which case startup errors mention the relevant
     /// environment variable.
     pub(crate) is_from_env: bool,
@@ -164,7 +168,7 @@ impl StartPlan {
         if len > MAX_META {
             return Err(ConfigError::new(
                 "meta",
-                MemberError::MetaTooLarge { len }.to_string(),
+                format!("{len} bytes long, including the tags"),
                 "512 bytes for tags and metadata together, including 4 bytes of overhead per tag",
             ));
         }

@@ -11,6 +11,7 @@ use memberlist_protocol::membership::{Member, NodeId};
 use crate::cluster::Cluster;
 use crate::messaging::answers::{PendingAnswer, poll_first};
 use crate::messaging::peer::Peer;
+use crate::messaging::send_queues::losses;
 use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::{AskError, Cause, NotSent, SendError, peer_message};
 
@@ -52,7 +53,7 @@ impl Cluster {
     /// `send_all` if the sender chooses the receivers, for example by tag.
     ///
     /// Each member has its own queue, so a slow or dead member does not delay the rest. The result reports
-    /// only whether the message was queued.
+    /// only whether the message was queued. Each refusal is also logged.
     pub fn send_all<M: PeerMessage>(&self, to: Select, msg: &M) -> Fanout {
         // All links share the encoded bytes.
         let encoded = peer_message::encode(msg);
@@ -62,7 +63,10 @@ impl Cluster {
             let result = encoded.clone().and_then(|bytes| peer.queue::<M>(bytes));
             match result {
                 Ok(_) => fanout.queued += 1,
-                Err(error) => fanout.refused.push((peer.id().clone(), error)),
+                Err(error) => {
+                    losses::report_unchecked(&self.node().core, peer.id(), M::KIND, &error);
+                    fanout.refused.push((peer.id().clone(), error));
+                }
             }
         }
         fanout

@@ -52,7 +52,7 @@ pub(crate) struct HandleNode {
     pub(crate) joining: Arc<JoiningNode>,
     pub(crate) messaging: Arc<MessagingNode>,
     #[cfg(feature = "tls")]
-    pub(crate) tls: Option<crate::Tls>,
+    pub(crate) tls: Option<crate::tls::Tls>,
     /// The number of application actors that are registered to exchange their state with peers during
     /// push/pull.
     pub(crate) shared_state_count: Arc<AtomicUsize>,
@@ -143,7 +143,7 @@ impl HandleNode {
     }
 
     #[cfg(feature = "tls")]
-    pub(crate) fn with_tls(self, tls: Option<crate::Tls>) -> Self {
+    pub(crate) fn with_tls(self, tls: Option<crate::tls::Tls>) -> Self {
         Self { tls, ..self }
     }
 
@@ -211,8 +211,8 @@ impl HandleNode {
         #[cfg(feature = "tls")]
         {
             let tls = self.tls.as_ref();
-            metrics.certificate_expiry = tls.and_then(crate::Tls::expiry);
-            let has_warning = tls.and_then(crate::Tls::warning).is_some();
+            metrics.certificate_expiry = tls.and_then(crate::tls::Tls::expiry);
+            let has_warning = tls.and_then(crate::tls::Tls::warning).is_some();
             metrics.certificate_expiring = u64::from(has_warning);
         }
         metrics

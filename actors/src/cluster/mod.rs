@@ -128,7 +128,11 @@ impl Drop for Owner {
 
         let local = self.node.core.view().local().clone();
         if !local.state.is_gone() {
-            tracing::warn!(node = %local.id, "the last Cluster handle was dropped; shutting down without leaving");
+            tracing::warn!(
+                node = %local.id,
+                "the last Cluster handle was dropped; shutting down without leaving (a Peer or an Addr<Node> does not \
+                    keep the node running)"
+            );
         }
         self.node.stop();
     }
@@ -159,8 +163,8 @@ impl Cluster {
         WeakCluster { owner: Arc::downgrade(&self.owner) }
     }
 
-    /// Returns the address of the [`Node`] actor, which offers the basic membership operations as actix
-    /// messages. The address does not keep the node running.
+    /// Returns the address of the [`Node`] actor, which offers the basic operations as actix messages.
+    /// The address does not keep the node running.
     pub fn addr(&self) -> Addr<Node> {
         self.owner.actor.clone()
     }
@@ -171,7 +175,8 @@ impl Cluster {
         !self.node().core.is_stopped()
     }
 
-    /// Waits until a membership condition is true. Returns `false` if the timeout `within` expires first.
+    /// Waits until a membership condition is true. Returns `Ok(false)` if the timeout `within` expires first, so check
+    /// the value: `?` alone does not notice a timeout.
     ///
     /// The condition is an [`Until`](crate::Until), such as a minimum number of members, or any predicate on
     /// the [`View`]. For a readiness probe, use [`readiness`](Self::readiness) instead.
@@ -180,7 +185,9 @@ impl Cluster {
     /// # use {actix_memberlist::{Cluster, View}, std::time::Duration};
     /// # async fn example(node: Cluster) -> Result<(), Box<dyn std::error::Error>> {
     /// let has_database = |view: &View| view.alive().any(|member| member.tags.contains_key("database"));
-    /// assert!(node.ready(has_database, Duration::from_secs(10)).await?);
+    /// if !node.ready(has_database, Duration::from_secs(10)).await? {
+    ///     return Err("no database has joined".into());
+    /// }
     /// # Ok(())
     /// # }
     /// ```

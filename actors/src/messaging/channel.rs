@@ -123,7 +123,7 @@ impl<M: Message<Result: Send> + Send + 'static> fmt::Debug for Receiver<M> {
 
 /// Sends the response to one message from a [`channel`]. A responder can be used from any thread.
 ///
-/// The message counts as [unfinished](crate::Cluster::serve#backpressure) until the responder is used or dropped.
+/// The message counts as [unfinished](crate::Cluster::serve) until the responder is used or dropped.
 /// Events are delivered one at a time.
 ///
 /// If the responder is dropped, the requesting peer receives

@@ -26,7 +26,7 @@ impl Peer {
     /// [`Config::link_window`](crate::Config::link_window). Every undelivered message is logged, and counted as
     /// `memberlist_dropped{reason="undelivered"}`.
     ///
-    /// The recipients for one member keep the same [order](crate::Cluster::serve#order) as calls of
+    /// The recipients for one member keep the same [order](crate::Cluster::serve) as calls of
     /// [`send`](Self::send), whatever their types. A direct call can pass the messages that are still in a recipient.
     ///
     /// # Errors

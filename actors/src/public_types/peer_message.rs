@@ -70,6 +70,10 @@ use crate::supervisor::catch;
 /// Messages are decoded, and responses are encoded, on the node's thread or on a thread that runs one of
 /// its connections. `Serialize` and `Deserialize` must therefore only convert the value, and must not block. If
 /// either panics, only the affected message is lost.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` cannot be sent to other nodes, because it does not implement `PeerMessage`",
+    note = "add `#[derive(actix::Message, PeerMessage, Serialize, Deserialize)]` to the message type"
+)]
 pub trait PeerMessage:
     Message<Result: Serialize + DeserializeOwned + Send> + Serialize + DeserializeOwned + Send + 'static
 {

@@ -211,7 +211,7 @@ pub(crate) fn check_name(name: &str) -> Result<(), &'static str> {
     match name {
         "" => Err("it is empty"),
         _ if name.len() > MAX_NAME => Err("it is longer than 255 bytes"),
-        _ if name.contains('*') => Err("the wildcard * is allowed only at the end of a pattern"),
+        _ if name.contains('*') => Err("a name cannot contain the wildcard *"),
         _ if name.chars().any(char::is_control) => Err("it contains control characters"),
         _ => Ok(()),
     }
@@ -231,6 +231,9 @@ impl Pattern {
         let prefix = pattern.strip_suffix('*');
         let text = prefix.unwrap_or(pattern);
 
+        if text.contains('*') {
+            return Err("the wildcard * is allowed only at the end of a pattern");
+        }
         // The empty prefix matches all names, although it is not a valid name itself.
         if prefix != Some("") {
             check_name(text)?;

@@ -57,7 +57,7 @@ impl Services {
     /// [`Ended::NoMajority`](crate::Ended::NoMajority).
     ///
     /// Nodes on the minority side of a partition therefore give up these claims once they detect the
-    /// partition, which takes a few seconds.
+    /// partition, which takes a few seconds. [Keyed actors](Services::keyed) ignore the quorum, with a warning.
     #[must_use]
     #[doc(alias = "quorum")]
     pub fn by_majority(&self) -> Self {

@@ -16,10 +16,11 @@ use std::marker::PhantomData;
 use std::sync::{Arc, OnceLock};
 
 use actix::Recipient;
+use actix_memberlist::internal::lock;
 use actix_memberlist::internal::{encode_in, topic_counters};
 use actix_memberlist::{PeerMessage, SendError};
 
-use crate::registry::entry::{Entry, Record, Role};
+use crate::registry::entry::{Entry, Record, Role, check_name};
 use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
@@ -93,6 +94,9 @@ impl Services {
     /// Returns a handle to a publish/subscribe topic, whose messages go to subscribers on all nodes.
     ///
     /// Keep the handle for as long as you publish, because it holds the sequence numbers of the messages.
+    ///
+    /// The name has 1 to 255 bytes, without control characters or `*`, because topics have no wildcards. With an invalid
+    /// name, subscribing fails, and publishing reaches nobody and warns once for each message type.
     pub fn topic<M: PeerMessage + Sync>(&self, name: &str) -> Topic<M> {
         Topic {
             inner: self.inner.clone(),
@@ -147,6 +151,7 @@ impl<M: PeerMessage + Sync> Topic<M> {
         label: &str,
         to: impl Into<Recipient<TopicEvent<M>>>,
     ) -> Result<Registration, ServicesError> {
+        check_topic_name(&self.name).map_err(|reason| ServicesError::text(&self.name, reason))?;
         let recipient = to.into();
         let unsubscribe = node_topics::subscribe(&self.inner, self.key(), recipient.clone())?;
 
@@ -197,6 +202,8 @@ impl<M: PeerMessage + Sync> Topic<M> {
 
     fn publisher(&self) -> &Arc<Publisher> {
         self.publisher.get_or_init(|| {
+            self.warn_if_name_is_invalid();
+
             let node = self.inner.node.upgrade();
             let counters = || match &node {
                 Some(node) => topic_counters(node, M::KIND),
@@ -204,6 +211,16 @@ impl<M: PeerMessage + Sync> Topic<M> {
             };
             NodeTopics::of(&self.inner).publishers().open::<M>(self.key(), counters)
         })
+    }
+
+    /// Warns only once for each type, because names can come from outside input.
+    fn warn_if_name_is_invalid(&self) {
+        let Err(reason) = check_topic_name(&self.name) else { return };
+        let is_first = lock(&NodeTopics::of(&self.inner).misnamed_kinds).insert(M::KIND);
+        if is_first {
+            let error = ServicesError::text(&self.name, reason);
+            tracing::warn!(kind = M::KIND, %error, "nobody can subscribe to this topic, so its messages are lost");
+        }
     }
 
     /// Publishes a message to the subscribers on all nodes, including this node.
@@ -248,4 +265,11 @@ impl<M: PeerMessage + Sync> Topic<M> {
     fn key(&self) -> TopicKey {
         (self.name.clone(), M::KIND)
     }
+}
+
+fn check_topic_name(name: &str) -> Result<(), &'static str> {
+    if name.contains('*') {
+        return Err("topics have no wildcards, so subscribe to each topic by its full name");
+    }
+    check_name(name)
 }

@@ -50,6 +50,8 @@ pub(crate) struct NodeTopics {
     pub(super) has_work: Notify,
     /// Whether this node has the registry entry [`RETAINS`].
     is_marked_as_retaining: AtomicBool,
+    /// The `KIND`s for which a topic with an invalid name has already been logged.
+    pub(super) misnamed_kinds: Mutex<BTreeSet<&'static str>>,
 }
 
 /// Identifies a hub. Two Rust types with the same `KIND` and fields share a topic, but each needs its own hub.

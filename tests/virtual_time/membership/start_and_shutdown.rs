@@ -38,7 +38,7 @@ fn failed_start_names_the_setting_and_leaves_nothing_bound() {
         };
         let cases: Vec<(ClusterBuilder, &str, &str, &str)> = vec![
             (node().config(slow), "probe_timeout", "2s", "at most probe_interval, 1s"),
-            (node().meta(vec![0; 513].into()), "meta", "513", "512 bytes"),
+            (node().meta(vec![0; 513].into()), "meta", "513 bytes long", "512 bytes"),
             (node().meta(vec![0; 500].into()).tag("key", "values"), "meta", "513", "512 bytes"),
             (named("").plaintext(), "name", "0 bytes", "1 to 255 bytes"),
             (named(&"x".repeat(300)).plaintext(), "name", "300 bytes", "1 to 255 bytes"),

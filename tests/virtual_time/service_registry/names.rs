@@ -246,8 +246,9 @@ fn refused_registration_reports_the_reason() {
         assert_eq!(register("").unwrap_err(), r#"invalid name, pattern or label "": it is empty"#);
         assert_eq!(
             register("a*").unwrap_err(),
-            r#"invalid name, pattern or label "a*": the wildcard * is allowed only at the end of a pattern"#
+            r#"invalid name, pattern or label "a*": a name cannot contain the wildcard *"#
         );
+        assert!(nodes[0].list("a*b").unwrap_err().to_string().ends_with("only at the end of a pattern"));
         assert!(register(&"a".repeat(256)).unwrap_err().ends_with("it is longer than 255 bytes"));
         let stopped = Desk(1).start();
         stopped.send(Stop).await.unwrap();

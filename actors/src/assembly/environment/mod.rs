@@ -204,9 +204,11 @@ impl Variables {
     fn apply_protocol_settings(&mut self, mut builder: ClusterBuilder) -> ClusterBuilder {
         if let Some(preset) = self.read(PRESET, str::parse::<Preset>) {
             builder = builder.config(preset.into());
+            builder.plan.config_variables.push(PRESET);
         }
         if let Some(dead_retention) = self.read(DEAD_RETENTION, parse_dead_retention) {
             Arc::make_mut(&mut builder.plan.config).dead_retention = dead_retention;
+            builder.plan.config_variables.push(DEAD_RETENTION);
         }
         if let Some(is_enabled) = self.read(TCP_ONLY, parse::switch) {
             builder = builder.tcp_only(is_enabled);

@@ -30,6 +30,8 @@ pub(crate) enum AdmissionOrigin {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Backlog {
     Deliver,
+    /// Like `Deliver`, for an address that has ended right after its creation. Warns if it has never had a message.
+    DeliverOrWarn,
     Discard,
 }
 

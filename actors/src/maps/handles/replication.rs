@@ -32,6 +32,18 @@ macro_rules! replication_methods {
             /// A reachable, synced holder that has not confirmed the writes makes the flush incomplete, even
             /// if the flush has stopped waiting for it. Flushes wait for that holder again once it has caught
             /// up. A flush does not wait for later writes.
+            ///
+            /// A timeout is not an error, so check the report:
+            ///
+            /// ```
+            /// # async fn example(map: actix_memberlist::SharedMap<String, u64>) -> Result<(), &'static str> {
+            /// let report = map.flush(std::time::Duration::from_secs(2)).await;
+            /// if !report.is_complete() {
+            ///     return Err("some replicas may not have the write yet");
+            /// }
+            /// # Ok(())
+            /// # }
+            /// ```
             #[doc(alias = "read_your_writes")]
             pub async fn flush(&self, within: std::time::Duration) -> $crate::FlushReport {
                 self.replica().flush(within).await
@@ -53,6 +65,9 @@ macro_rules! replication_methods {
 
             /// Returns a watcher that reports future changes to this shared value, regardless of which node
             /// makes them.
+            ///
+            /// Create the [`Watcher`](crate::Watcher) once, outside of any loop. A new watcher misses the changes that
+            /// were made before it.
             pub fn watch(&self) -> $crate::Watcher {
                 $crate::Watcher::new(self.replica())
             }

@@ -15,6 +15,20 @@ use crate::public_types::{MapEvent, Stopped};
 use crate::runtime::Follower;
 
 /// Reports that a shared value has changed. Created by [`SharedMap::watch`](crate::SharedMap::watch).
+///
+/// Create the watcher before the first read, and keep it across the rounds of a loop. Otherwise the changes between two
+/// rounds go unnoticed.
+///
+/// ```
+/// # async fn apply(_: Option<u64>) {}
+/// # async fn example(limits: actix_memberlist::SharedMap<String, u64>) -> Result<(), actix_memberlist::Stopped> {
+/// let mut watcher = limits.watch();
+/// loop {
+///     apply(limits.get("uploads")).await;
+///     watcher.changed().await?;
+/// }
+/// # }
+/// ```
 pub struct Watcher {
     changed: Follower<()>,
     status: Follower<Status>,

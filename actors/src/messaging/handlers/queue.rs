@@ -38,6 +38,9 @@ pub(super) trait MessageQueue: Send + Sync {
 
     fn len(&self) -> usize;
 
+    /// Returns whether a message has ever been queued.
+    fn has_received(&self) -> bool;
+
     /// Returns true if the queue is closed or the handler is at most half full. Otherwise, returns false and wakes
     /// `waker` once either condition holds.
     fn poll_half_free(&self, waker: &Waker) -> bool;
@@ -97,6 +100,7 @@ pub(super) enum NotTaken {
 struct QueueState<T> {
     items: VecDeque<QueuedMessage<T>>,
     load: Load,
+    has_received: bool,
     /// Whether the feed has ended, so that nothing takes messages from the queue any more.
     has_feed_ended: bool,
     /// Whether the feed must be woken for the next message.
@@ -148,6 +152,7 @@ impl<T: Handled> HandlerQueue<T> {
         let state = Mutex::new(QueueState {
             items: VecDeque::new(),
             load: Load::default(),
+            has_received: false,
             has_feed_ended: false,
             is_feed_waiting: false,
             capacity_wakers: Vec::new(),
@@ -240,6 +245,7 @@ impl<T: Handled> HandlerQueue<T> {
             return Err(message);
         }
 
+        state.has_received = true;
         let free_bytes = self.change_load(&mut state, |load| load.add(&message.context));
         let is_full = free_bytes == 0 && self.limits.is_full(state.load);
         state.items.push_back(message);
@@ -324,6 +330,10 @@ impl<T: Handled> MessageQueue for HandlerQueue<T> {
 
     fn len(&self) -> usize {
         lock(&self.state).items.len()
+    }
+
+    fn has_received(&self) -> bool {
+        lock(&self.state).has_received
     }
 
     fn poll_half_free(&self, waker: &Waker) -> bool {

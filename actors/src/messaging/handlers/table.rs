@@ -4,12 +4,12 @@
 //! A typed message goes to the one handler that has its name, which consists of a KIND and a handler number. An untyped
 //! message has an empty KIND, and goes to every handler of untyped messages.
 
-use std::sync::{Arc, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::task::Waker;
 use std::thread::ThreadId;
 
 use actix_rt::ArbiterHandle;
-use memberlist_protocol::internal::{SortedMap, ignore_poison};
+use memberlist_protocol::internal::{SortedMap, SortedSet, ignore_poison, lock};
 use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::message::Receipt;
 use memberlist_protocol::wire::tagged_kind::untag;
@@ -37,6 +37,8 @@ pub(crate) struct HandlerTable {
     /// The type mismatches that have already been logged. A mismatch occurs when a peer's message type is
     /// incompatible with the local handler's type.
     pub(super) mismatches: LoggedMismatches,
+    /// The `KIND`s for which an address that ended unused has already been logged.
+    unused_kinds: Mutex<SortedSet<&'static str>>,
     load_limits: OnceLock<Arc<LoadLimits>>,
 }
 
@@ -358,9 +360,19 @@ impl HandlerTable {
         let Some(queue) = typed_queue.or(untyped_queue) else { return };
 
         match (queue.owner(), backlog) {
-            (HandlerOwner::Application, Backlog::Deliver) => queue.close(),
+            (HandlerOwner::Application, Backlog::Deliver | Backlog::DeliverOrWarn) => queue.close(),
             (HandlerOwner::Application, Backlog::Discard) => queue.revoke(),
             (HandlerOwner::Library, _) => queue.cancel(),
+        }
+
+        if backlog == Backlog::DeliverOrWarn
+            && !queue.has_received()
+            && let Some(route) = &typed
+            && lock(&self.unused_kinds).insert(route.name.kind)
+        {
+            let warning = "an address has ended right after `expose`, because its guard was dropped; keep the `Exposed` \
+                for as long as the address is in use";
+            queue.warn(LogLine::AddressDropped, warning);
         }
     }
 

@@ -82,16 +82,45 @@ fn log_undelivered(core: &Core, peer: &NodeId, kind: &'static str, reason: &dyn 
 /// Counts and logs a call that has failed with `error`, if a limit is the cause.
 #[cold]
 pub(crate) fn report_refused(core: &Core, peer: &NodeId, kind: &'static str, error: &SendError) {
-    let limit = match error {
-        SendError::Full => "peer_queue_depth, peer_queue_bytes or total_queue_bytes",
-        SendError::TooLarge { .. } => "max_message_size, or max_ordered_size for the head of an upload",
-        _ => return,
-    };
+    if exceeded_limit(error).is_some() {
+        report_not_queued(core, peer, kind, error);
+    }
+}
+
+/// Counts and logs a failed call whose result the application may never look at. It covers the errors that
+/// [`report_refused`] leaves to the caller.
+#[cold]
+pub(crate) fn report_unchecked(core: &Core, peer: &NodeId, kind: &'static str, error: &SendError) {
+    if exceeded_limit(error).is_none() {
+        report_not_queued(core, peer, kind, error);
+    }
+}
+
+/// Counts and logs a failed broadcast whose result the application may never look at.
+#[cold]
+pub(crate) fn report_unchecked_broadcast(core: &Core, kind: &'static str, error: &SendError) {
+    core.counters.count_drop(DropReason::NotQueued);
+
+    let line = LogLine::NotQueued.of(Subject::Kind(kind));
+    log!(core, line, warn, kind, error = %logs::text(error), "broadcast was not queued");
+}
+
+/// Returns the settings that may have caused `error`, or `None` if the cause is not a limit.
+fn exceeded_limit(error: &SendError) -> Option<&'static str> {
+    match error {
+        SendError::Full => Some("peer_queue_depth, peer_queue_bytes or total_queue_bytes"),
+        SendError::TooLarge { .. } => Some("max_message_size, or max_ordered_size for the head of an upload"),
+        _ => None,
+    }
+}
+
+fn report_not_queued(core: &Core, peer: &NodeId, kind: &'static str, error: &SendError) {
     core.counters.count_drop(DropReason::NotQueued);
 
     let subject = Subject::Messages(kind, peer.shared_name().clone());
     let line = LogLine::NotQueued.of(subject);
-    log!(core, line, warn, kind, peer = %logs::node(peer), limit, %error, "message was not queued");
+    let limit = exceeded_limit(error);
+    log!(core, line, warn, kind, peer = %logs::node(peer), limit, error = %logs::text(error), "message was not queued");
 }
 
 /// Handles a broadcast that could not be queued for `member`. Counts the failure in the metrics, and

@@ -131,6 +131,8 @@ log_lines! {
     RecipientLost WARN "lost messages to remote Recipients"
     MessageLost WARN "undelivered messages"
     NotQueued WARN "messages refused by a send queue"
+    NodeActorFailed WARN "failed messages to the Node actor"
+    AddressDropped WARN "addresses that ended immediately"
     PeerCannotDecode WARN "messages that a peer could not decode"
     TypesDiffer WARN "incompatible message types"
     TypesChanged WARN "message types whose version differs on a peer"

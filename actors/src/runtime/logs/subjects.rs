@@ -33,7 +33,7 @@ pub(crate) enum Subject {
     /// The traffic between this node and the named peer. The first field selects either one message `KIND` or
     /// broadcasts.
     Messages(&'static str, Name),
-    /// The local handler for messages of this `KIND`.
+    /// The local handler for messages of this `KIND`, or for the `Node` actor's messages of this name.
     Kind(&'static str),
     /// The shared value with the given name. The second field optionally names a peer that holds a replica of
     /// the value.

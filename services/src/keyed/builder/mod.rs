@@ -103,7 +103,14 @@ impl Services {
             let start = start.clone();
             Box::pin(async move { start(key).await })
         });
-        KeyedBuilder::new(&self.inner, name, None, start)
+
+        let mut builder = KeyedBuilder::new(&self.inner, name, None, start);
+        if self.needs_majority {
+            builder
+                .ignored
+                .push("`by_majority`, which applies only to claims; use `fenced` against split brain");
+        }
+        builder
     }
 
     /// Starts hosting keyed actors on `threads` new threads, so that they can use several cores. This
@@ -204,6 +211,8 @@ pub struct KeyedBuilder<A: Actor<Context = Context<A>>> {
     max_keys: usize,
     max_state_bytes: usize,
     has_readiness_check: bool,
+    /// Describes the options that have no effect, for the warnings at the start.
+    ignored: Vec<&'static str>,
 }
 
 /// The callback that reads an actor's state.
@@ -238,6 +247,7 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
             state_types: StateTypes::default(),
             resumes_after_move: false,
             has_readiness_check: false,
+            ignored: Vec::new(),
         }
     }
 
@@ -388,6 +398,9 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
         self.state_types.validate()?;
         let keeps_state = matches!(self.state_hooks, Some((SaveHook::Keep(_), _)));
         let limits = self.limits(keeps_state)?;
+        for ignored in &self.ignored {
+            tracing::warn!(name = &*self.name, ignored, "an option of the keyed actors is ignored");
+        }
 
         let mut request_types = self.request_types.clone();
         if keeps_state {

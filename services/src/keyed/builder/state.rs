@@ -145,7 +145,19 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
         restore: impl Fn(&mut A, S) + 'static,
     ) -> Self {
         self.state_types.set_kept_type::<S>();
-        self.state_hooks = Some((SaveHook::Keep(encode), erase_state_type(restore)));
+        self.with_state_hooks(SaveHook::Keep(encode), erase_state_type(restore))
+    }
+
+    fn with_state_hooks(mut self, save: SaveHook<A>, restore: Restore<A>) -> Self {
+        match self.state_hooks.replace((save, restore)) {
+            Some((SaveHook::Keep(_), _)) => {
+                self.ignored.push("`keep_state`, which a later call has replaced");
+            }
+            Some((SaveHook::HandOver(_), _)) => {
+                self.ignored.push("`hand_over`, which a later call has replaced");
+            }
+            None => {}
+        }
         self
     }
 
@@ -201,6 +213,8 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// Transfers an actor's state to its successor in a planned move, without a backup. Prefer
     /// [`keep_state`](Self::keep_state), unless the state is cheap to lose and changes with every request.
     ///
+    /// Use only one of the two methods. The later call replaces the earlier one, with a warning.
+    ///
     /// `save` is called on the old actor after its last request. `restore` is called on the new actor after
     /// the start function, and before [`Actor::started`].
     ///
@@ -250,8 +264,7 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
         });
 
         self.state_types.set_handed_type::<S>();
-        self.state_hooks = Some((SaveHook::HandOver(save), erase_state_type(restore)));
-        self
+        self.with_state_hooks(SaveHook::HandOver(save), erase_state_type(restore))
     }
 
     /// Registers a migration for actor state of the type `Old`, which another release of the application has

@@ -60,6 +60,22 @@ impl Registration {
     /// The call does not wait for a member that leaves or is declared dead in the meantime. If such a member
     /// was only partitioned, it receives the registration when it reconnects.
     ///
+    /// Keep the registration in a variable. In `topic.subscribe(actor)?.known(within).await?`, the guard is a temporary,
+    /// so the subscription ends with that statement.
+    ///
+    /// ```
+    /// # use {actix::prelude::*, actix_memberlist_services::prelude::*, std::time::Duration};
+    /// # async fn example<M: actix_memberlist::PeerMessage + Sync>(
+    /// #     topic: Topic<M>,
+    /// #     actor: Recipient<TopicEvent<M>>,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// let subscription = topic.subscribe(actor)?;
+    /// subscription.known(Duration::from_secs(5)).await?;
+    /// subscription.detach();
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     /// Returns [`NotKnown`] if a member does not confirm before the timeout `within`, or if the node stops.
     #[doc(alias = "replicated")]
