@@ -16,6 +16,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use actix::prelude::*;
+use actix_memberlist::Request;
 use actix_memberlist::prelude::*;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -57,16 +58,16 @@ impl Actor for Screen {
     type Context = Context<Self>;
 }
 
-impl Handler<FromPeer<Say>> for Screen {
+impl Handler<Request<Say>> for Screen {
     type Result = ();
-    fn handle(&mut self, say: FromPeer<Say>, _: &mut Context<Self>) {
+    fn handle(&mut self, say: Request<Say>, _: &mut Context<Self>) {
         println!("{}: {}", say.from.name(), printable(&say.msg.text));
     }
 }
 
-impl Handler<FromPeer<Tell>> for Screen {
+impl Handler<Request<Tell>> for Screen {
     type Result = ();
-    fn handle(&mut self, tell: FromPeer<Tell>, _: &mut Context<Self>) {
+    fn handle(&mut self, tell: Request<Tell>, _: &mut Context<Self>) {
         println!("{} tells you: {}", tell.from.name(), printable(&tell.msg.text));
     }
 }
@@ -123,8 +124,8 @@ async fn chat(options: Options) -> Result<(), Error> {
     let _subscriptions = (
         node.subscribe(screen.clone().recipient(), Replay::None)?,
         // Unlike `serve`, this passes the sender, whose name the screen prints.
-        node.serve_from::<Say>(screen.clone().recipient())?,
-        node.serve_from::<Tell>(screen.clone().recipient())?,
+        node.serve_requests::<Say>(screen.clone().recipient())?,
+        node.serve_requests::<Tell>(screen.clone().recipient())?,
     );
     options.join(&node).await?;
 

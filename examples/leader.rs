@@ -36,9 +36,6 @@ type Error = Box<dyn std::error::Error>;
 /// The name that the leader claims.
 const LEADER: &str = "leader";
 
-/// Timeout for the leave message.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// Interval between two runs of the work.
 const WORK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -103,6 +100,8 @@ async fn main() -> ExitCode {
 
 async fn lead(options: Options, conditions: Conditions) -> Result<(), Error> {
     let node = options.searching().start().await?;
+    // There is no load balancer to wait for.
+    let shutdown = GracefulShutdown::on_signal(&node)?.drain_delay(Duration::ZERO);
     println!("{} listens on {}", options.name, node.view().local().addr);
 
     let services = Services::start(&node).await?;
@@ -125,10 +124,13 @@ async fn lead(options: Options, conditions: Conditions) -> Result<(), Error> {
         }
     };
 
+    let until_shutdown = async {
+        shutdown.stop_serving().await;
+        Ok(())
+    };
     tokio::select! {
         result = leading => result?,
-        // The closure would stop an HTTP server, which this example does not have.
-        result = node.shutdown_on_signal(LEAVE_TIMEOUT, async || {}) => {
+        result = shutdown.run(until_shutdown) => {
             result?;
         }
     }

@@ -119,8 +119,13 @@ async fn work(options: Options, jobs: u64) -> Result<(), Error> {
     let worker = Worker { name: options.name.clone() }.start();
     let registration = services.register::<DigitSum>("worker", worker)?;
     if jobs == 0 {
-        // A worker has no HTTP server to drain, so it needs no `GracefulShutdown`.
-        node.shutdown_on_signal(Duration::from_secs(5), || async {}).await?;
+        // There is no load balancer to wait for.
+        let shutdown = GracefulShutdown::on_signal(&node)?.drain_delay(Duration::ZERO);
+        let until_shutdown = async {
+            shutdown.stop_serving().await;
+            Ok(())
+        };
+        shutdown.run(until_shutdown).await?;
         return Ok(());
     }
 

@@ -20,6 +20,7 @@
 //! | report readiness | [`Cluster::readiness`] | [`Cluster::add_readiness_check`]; [`Cluster::ready`] to wait for members; [`Cluster::join_state`] |
 //! | list members | [`Cluster::view`] | [`Cluster::why`] for a member's suspicion history |
 //! | follow membership changes | [`Cluster::subscribe`] | [`Cluster::events`] for a stream; [`Cluster::subscribe_node`] for events about the local node |
+//! | use the node as an actor | [`Cluster::addr`], with the messages of [`node_actor`] | |
 //! | serve HTTP, and shut down | [`GracefulShutdown`] | [`Cluster::leave`], then [`Cluster::shutdown`]; [`Cluster::before_leave`] to hand off work |
 //!
 //! ## Messages and state
@@ -123,12 +124,7 @@ pub mod testing;
 
 pub use self::assembly::builder::{ClusterBuilder, DEFAULT_PORT};
 pub use self::assembly::environment::EnvError;
-pub use self::cluster::fanout::{Fanout, Select};
-pub use self::cluster::node_actor::{
-    ForceLeave, Join, Leave, Members, Node, Ping, SetMeta, SetPingPayload, SetTags, Shutdown, Subscribe,
-};
-pub use self::cluster::rotation::Rollout;
-pub use self::cluster::shared_value::{Shared, SharedValue};
+pub use self::cluster::fanout::Select;
 #[cfg(any(feature = "actix-web", feature = "axum"))]
 pub use self::cluster::shutdown::listener::HttpListener;
 pub use self::cluster::shutdown::{GracefulShutdown, ShutdownError};
@@ -136,57 +132,33 @@ pub use self::cluster::{Cluster, WeakCluster};
 #[doc(hidden)]
 pub use self::compat::*;
 pub use self::joining::discover;
-pub use self::joining::discover::Discover;
-#[cfg(feature = "dns")]
-pub use self::joining::resolve::DnsResolver;
-pub use self::joining::resolve::{Resolver, Resolving, SystemResolver};
-pub use self::maps::handles::{
-    MapEvents, Shareable, SharedCell, SharedCounter, SharedMap, SharedSet, Watcher,
-};
+pub use self::maps::handles::{SharedCell, SharedCounter, SharedMap, SharedSet};
 pub use self::maps::replicator::MapOptions;
 pub use self::messaging::address::{Exposed, Remote};
-pub use self::messaging::channel::{Receiver, Responder, channel};
+pub use self::messaging::channel::channel;
 pub use self::messaging::function::{concurrent_handler_fn, handler_fn};
-pub use self::messaging::own_broadcasts::{Broadcast, BroadcastSent};
+pub use self::messaging::own_broadcasts::BroadcastSent;
 pub use self::messaging::peer::{Peer, Sent};
-pub use self::messaging::send_queues::LinkStatus;
 pub use self::messaging::subscription::Subscription;
-pub use self::messaging::traced_addr::{TracedAddr, TracedMailbox};
 #[doc(hidden)]
 pub use self::messaging::traced_response::instrument_response;
-pub use self::metrics::{Histogram, InboxMetrics, LaneMetrics, Metrics};
 pub use self::public_types::address::Address;
 pub use self::public_types::errors::{
-    AskError, Cause, ConfigError, JoinError, MemberError, NotSent, Refusal, SendError, ShareError,
-    StartError, Stopped, UpdateError,
+    AskError, Cause, ConfigError, NotSent, SendError, ShareError, StartError, Stopped,
 };
-pub use self::public_types::events::{
-    BeforeLeave, LinkEvent, MemberEvent, NodeEvent, Pinged, Replay, Sender, UserBytes,
-};
-pub use self::public_types::join_state::{Condition, JoinState, Joined, Until};
+pub use self::public_types::events::{BeforeLeave, MemberEvent, NodeEvent, Replay};
+pub use self::public_types::join_state::Until;
 pub use self::public_types::json::Json;
 pub use self::public_types::leave_report::LeaveReport;
-pub use self::public_types::message_type::MessageType;
-pub use self::public_types::peer_message::{
-    FromPeer, Lane, NoResult, PeerMessage, Request, decode as from_bytes, encode as to_bytes,
-};
-pub use self::public_types::questions::{Admit, Export, Merge, SharedState};
+pub use self::public_types::peer_message::{PeerMessage, Request};
 pub use self::public_types::readiness::{Readiness, ReadinessCheck};
-pub use self::public_types::replication::{FlushReport, MapEvent, MissingReason, SyncState};
-pub use self::public_types::trace_hook::{IncomingTrace, SpanRelation, TraceHook};
-pub use self::public_types::upload::{Body, Upload};
 #[doc(hidden)]
 pub use self::runtime::logs::LogCause;
-pub use self::runtime::refused_peers::RefusedPeer;
 #[doc(hidden)]
 pub use self::runtime::rewritten_sources::SourceProblems;
 pub use self::runtime::store;
-pub use self::runtime::store::{FileStore, Store};
-pub use self::security::keyring::Keyring;
 #[cfg(feature = "tls")]
-pub use self::security::tls::{self, Tls};
-#[cfg(feature = "testing")]
-pub use self::testing::trace;
+pub use self::security::tls;
 /// Derives [`PeerMessage`](trait@PeerMessage) for a message type.
 ///
 /// ```
@@ -209,15 +181,70 @@ pub use memberlist_protocol::config::Config;
 pub use memberlist_protocol::config::address::{AddressError, BindAddr, Seed};
 #[doc(hidden)]
 pub use memberlist_protocol::debug_as_display;
-pub use memberlist_protocol::detector::round_trip::ProbeStats;
-pub use memberlist_protocol::keyring::{EncryptionMode, Key, KeyError, KeyId};
-pub use memberlist_protocol::membership::accusation::{AccusationOutcome, MemberAccusations};
-pub use memberlist_protocol::membership::member::Sparse;
-pub use memberlist_protocol::membership::{
-    Accusation, Evidence, Member, MemberState, Name, NodeId, VersionRange, Versions, View,
-};
-pub use memberlist_protocol::restart::RestartPolicy;
-pub use memberlist_protocol::trace_context::{TraceContext, TraceContextError};
+pub use memberlist_protocol::keyring::Key;
+pub use memberlist_protocol::membership::{Member, MemberState, NodeId, View};
 #[doc(hidden)]
 pub use memberlist_protocol::util::secrets::without_secrets;
 pub use memberlist_protocol::wire::Wire;
+
+// The root has only the items that most applications need, and these modules group the others. Their names have two
+// words, because a name such as `tracing` or `messages` would clash in a program that imports the root with a glob.
+
+/// The encryption keys of a running cluster, and their rotation.
+pub mod cluster_keys {
+    pub use crate::cluster::rotation::Rollout;
+    pub use crate::security::keyring::Keyring;
+    pub use memberlist_protocol::keyring::{EncryptionMode, KeyError, KeyId};
+}
+
+/// The counterparts of the delegates in HashiCorp's memberlist: admission, untyped bytes and the state of a push/pull.
+pub mod delegate_hooks {
+    pub use crate::messaging::own_broadcasts::Broadcast;
+    pub use crate::public_types::events::{Pinged, Sender, UserBytes};
+    pub use crate::public_types::questions::{Admit, Export, Merge, SharedState};
+}
+
+/// Details about members: their suspicions, versions and probes, and the errors of an update.
+pub mod member_info {
+    pub use crate::public_types::errors::{MemberError, UpdateError};
+    pub use crate::public_types::join_state::Condition;
+    pub use memberlist_protocol::detector::round_trip::ProbeStats;
+    pub use memberlist_protocol::membership::accusation::{AccusationOutcome, MemberAccusations};
+    pub use memberlist_protocol::membership::member::Sparse;
+    pub use memberlist_protocol::membership::{Accusation, Evidence, Name, VersionRange, Versions};
+}
+
+/// The [`Node`] actor and its messages, for applications that prefer an `Addr` to method calls.
+pub mod node_actor {
+    pub use crate::cluster::node_actor::{
+        BroadcastMessage, ForceLeave, Join, Leave, Members, Node, Ping, SendTo, Serve, SetMeta,
+        SetPingPayload, SetTags, Shutdown, Subscribe, SubscriptionResponse,
+    };
+}
+
+/// Further types for messages between nodes: lanes, channels, uploads, links and the encoding.
+pub mod peer_messages {
+    pub use crate::cluster::fanout::Fanout;
+    pub use crate::messaging::channel::{Receiver, Responder};
+    pub use crate::messaging::send_queues::LinkStatus;
+    pub use crate::public_types::events::LinkEvent;
+    pub use crate::public_types::message_type::MessageType;
+    pub use crate::public_types::peer_message::{
+        FromPeer, Lane, NoResult, decode as from_bytes, encode as to_bytes,
+    };
+    pub use crate::public_types::upload::{Body, Upload};
+}
+
+/// The events and reports of shared maps, sets, cells and counters, and custom CRDTs.
+pub mod shared_values {
+    pub use crate::cluster::shared_value::{Shared, SharedValue};
+    pub use crate::maps::handles::{MapEvents, Shareable, Watcher};
+    pub use crate::public_types::replication::{FlushReport, MapEvent, MissingReason, SyncState};
+}
+
+/// Distributed tracing, which continues a trace on the node that handles a message.
+pub mod trace_hooks {
+    pub use crate::messaging::traced_addr::{TracedAddr, TracedMailbox};
+    pub use crate::public_types::trace_hook::{IncomingTrace, SpanRelation, TraceHook};
+    pub use memberlist_protocol::trace_context::{TraceContext, TraceContextError};
+}

@@ -18,15 +18,22 @@ pub use crate::cluster_test;
 #[doc(no_inline)]
 pub use crate::config::Preset;
 #[doc(no_inline)]
-pub use crate::discover::{FromDns, FromFile};
+pub use crate::delegate_hooks::{Admit, Broadcast, UserBytes};
+#[doc(no_inline)]
+pub use crate::discover::{FromDns, FromFile, JoinError};
+#[doc(no_inline)]
+pub use crate::member_info::AccusationOutcome;
+#[doc(no_inline)]
+pub use crate::peer_messages::FromPeer;
+#[doc(no_inline)]
+pub use crate::shared_values::MapEvent;
 #[cfg(feature = "testing")]
 #[doc(no_inline)]
 pub use crate::testing::{Deploy, Strikes, TestCluster};
 #[doc(no_inline)]
 pub use crate::{
-    AccusationOutcome, Admit, AskError, BindAddr, Broadcast, BroadcastSent, Cluster, ClusterBuilder, Config,
-    DEFAULT_PORT, FromPeer, GracefulShutdown, JoinError, Json, LeaveReport, MapEvent, MapOptions, Member,
-    MemberEvent, MemberState, NodeEvent, NodeId, Peer, PeerMessage, Readiness, ReadinessCheck, Replay, Seed,
-    Sent, ShareError, SharedCell, SharedCounter, SharedMap, SharedSet, ShutdownError, Until, UserBytes, View,
-    Wire, concurrent_handler_fn, handler_fn,
+    AskError, BindAddr, BroadcastSent, Cluster, ClusterBuilder, Config, DEFAULT_PORT, GracefulShutdown, Json,
+    LeaveReport, MapOptions, Member, MemberEvent, MemberState, NodeEvent, NodeId, Peer, PeerMessage,
+    Readiness, ReadinessCheck, Replay, Seed, Sent, ShareError, SharedCell, SharedCounter, SharedMap,
+    SharedSet, ShutdownError, Until, View, Wire, concurrent_handler_fn, handler_fn,
 };

@@ -21,3 +21,27 @@ beside!(futures, futures_util);
 beside!(io, std::io::prelude);
 beside!(rand, rand::prelude);
 beside!(tracing, tracing_subscriber::prelude);
+
+/// A program that imports the whole root, beside a crate and a module whose names the root must not use.
+#[deny(warnings)]
+pub mod whole_root {
+    use actix_memberlist::*;
+    use tracing::info;
+
+    use self::own::*;
+
+    mod own {
+        pub mod messages {
+            pub struct Greeting;
+        }
+    }
+
+    /// Uses items that the root lists, and items whose paths it only keeps.
+    pub fn greet(
+        _: messages::Greeting,
+        node: &Cluster,
+        _: (Keyring, Metrics, Subscribe, Name, RestartPolicy),
+    ) {
+        info!(members = node.view().alive_count());
+    }
+}

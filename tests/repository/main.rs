@@ -7,4 +7,5 @@ mod imports;
 mod links;
 mod operations;
 mod preludes;
+mod root_items;
 mod text;

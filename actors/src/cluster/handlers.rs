@@ -43,7 +43,7 @@ impl Cluster {
     /// # Backpressure
     /// A message is unfinished until the handler has returned its result, or until its deadline. The mailbox's capacity
     /// does not apply to it. A slow handler does not delay the node, and shares only the following limits and the
-    /// [send queues](crate::Peer::send#queue-limits) with other actors.
+    /// [send queues](crate::Peer::send) with other actors.
     ///
     /// A handler is far behind at 1,024 one-way messages, at 16,384 messages in all, or at 4 MiB plus half of
     /// [`Config::total_queue_bytes`](crate::Config::total_queue_bytes). What other handlers hold beyond their 4 MiB is
@@ -96,11 +96,10 @@ impl Cluster {
         self.node().register(Registration::messages(DEFAULT_HANDLER, None, to))
     }
 
-    /// Registers a handler that receives each message with its sender, as a [`FromPeer`]. The sender of a
-    /// broadcast is the originating node.
+    /// Registers a handler that receives each message with its sender, as a [`FromPeer`]. Prefer
+    /// [`serve_requests`](Cluster::serve_requests), which also provides the deadline.
     ///
-    /// Prefer [`serve_requests`](Cluster::serve_requests), which also provides the deadline. See
-    /// [`serve`](Cluster::serve) for ordering and backpressure.
+    /// The sender of a broadcast is the originating node. See [`serve`](Cluster::serve) for ordering and backpressure.
     ///
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.
@@ -185,7 +184,7 @@ impl Cluster {
     /// Registers a handler for untyped bytes, like `NotifyMsg` in HashiCorp memberlist. Prefer
     /// [`serve`](Self::serve) with a typed message.
     ///
-    /// The handler has the same [limits](Self::serve#backpressure) as any other. If several handlers are registered,
+    /// The handler has the same [limits](Self::serve) as any other. If several handlers are registered,
     /// each receives every message.
     ///
     /// # Errors

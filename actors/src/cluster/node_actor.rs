@@ -1,25 +1,56 @@
 //! The `Node` actor, which exposes the basic operations of `Cluster` as actix messages.
 
+use std::fmt::Display;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use actix::dev::{MessageResponse, OneshotSender};
 use actix::{Actor, Context, Handler, Message, Recipient, ResponseActFuture, WrapFuture};
 use bytes::Bytes;
-use memberlist_protocol::membership::{Tags, View};
+use memberlist_protocol::membership::{NodeId, Tags, View};
 
 use crate::cluster::handle::HandleNode;
-use crate::cluster::registration::Registration;
+use crate::cluster::registration::{DEFAULT_HANDLER, Registration};
+use crate::context::actor_messages::WhenAlone;
+use crate::messaging::own_broadcasts::BroadcastSent;
+use crate::messaging::peer::{Peer, Sent};
+use crate::messaging::send_queues::losses;
 use crate::messaging::subscription::Subscription;
 use crate::public_types::leave_report::LeaveReport;
-use crate::public_types::{AskError, JoinError, Joined, MemberEvent, Replay, Stopped, UpdateError};
-use crate::supervisor::Child;
+use crate::public_types::peer_message::{NoResult, PeerMessage};
+use crate::public_types::{
+    AskError, JoinError, Joined, MemberEvent, Replay, SendError, Stopped, UpdateError,
+};
+use crate::runtime::{Core, LogLine, Subject, log, logs};
+use crate::supervisor::{Child, catch};
 
-/// An actor that offers the basic membership operations of [`Cluster`](crate::Cluster) as actix messages. Get
-/// its address from [`Cluster::addr`](crate::Cluster::addr).
+/// An actor that offers the basic operations of [`Cluster`](crate::Cluster) as actix messages. Get its address from
+/// [`Cluster::addr`](crate::Cluster::addr), and keep the `Cluster`, because the address does not keep the node running.
 ///
-/// The actor handles [`Join`], [`Leave`], [`ForceLeave`], [`Members`], [`SetTags`], [`Ping`], [`Subscribe`]
-/// and [`Shutdown`]. For messaging, shared state and all other operations, keep a `Cluster` in your actor.
+/// Each message works with `send` and with `do_send`. The node logs the errors, because `do_send` drops them. For
+/// requests to peers, shared state and all other operations, use the `Cluster`.
+///
+/// ```
+/// use actix::prelude::*;
+/// use actix_memberlist::node_actor::{BroadcastMessage, Node, SendTo, Serve, Subscribe};
+/// use actix_memberlist::prelude::*;
+///
+/// #[derive(Message, PeerMessage, serde::Serialize, serde::Deserialize)]
+/// #[rtype(result = "()")]
+/// #[peer_message(json)]
+/// struct Note(String);
+///
+/// fn connect(node: &Addr<Node>, events: Recipient<MemberEvent>, notes: Recipient<Note>, friend: NodeId) {
+///     node.do_send(Subscribe { to: events, replay: Replay::Events });
+///     node.do_send(Serve { to: notes });
+///     node.do_send(SendTo { to: friend, message: Note("hello".into()) });
+///     node.do_send(BroadcastMessage { message: Note("hello, all".into()) });
+/// }
+/// ```
+///
+/// [`Subscribe`], [`Serve`], [`SendTo`] and [`BroadcastMessage`] take effect in the order of the mailbox. A direct call
+/// of [`Cluster::leave`](crate::Cluster::leave) does not wait for that mailbox, so send [`Leave`] to finish it first.
 ///
 /// After the node has stopped, sending to this actor fails with `MailboxError::Closed`.
 pub struct Node {
@@ -105,6 +136,9 @@ pub struct ForceLeave {
 }
 
 /// Subscribes to member events; see [`Cluster::subscribe`](crate::Cluster::subscribe).
+///
+/// With `do_send`, the subscription lasts until the subscriber or the node stops. `send` returns a [`Subscription`],
+/// which you must keep or detach.
 #[derive(Message)]
 #[rtype(result = "Result<Subscription, Stopped>")]
 pub struct Subscribe {
@@ -120,18 +154,99 @@ impl std::fmt::Debug for Subscribe {
     }
 }
 
+/// Registers the handler for the messages of type `M` from peers; see [`Cluster::serve`](crate::Cluster::serve).
+///
+/// With `do_send`, the registration lasts until the handler or the node stops. `send` returns a [`Subscription`],
+/// which you must keep or detach.
+pub struct Serve<M: PeerMessage> {
+    /// The actor that receives the messages.
+    pub to: Recipient<M>,
+}
+
+impl<M: PeerMessage> Message for Serve<M> {
+    type Result = Result<Subscription, Stopped>;
+}
+
+impl<M: PeerMessage> std::fmt::Debug for Serve<M> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Serve").field("kind", &M::KIND).finish_non_exhaustive()
+    }
+}
+
+/// Sends a one-way message to a member, which may be this node; see [`Peer::send`].
+///
+/// Like that method, it fails if the send queue is full. For a burst of thousands of messages, use
+/// [`Peer::recipient`], which waits. The message is serialized on the node's thread, and carries no trace context.
+#[derive(Clone, Debug)]
+pub struct SendTo<M> {
+    /// The member whose handler receives the message.
+    pub to: NodeId,
+    /// The message.
+    pub message: M,
+}
+
+impl<M: PeerMessage> Message for SendTo<M> {
+    type Result = Result<Sent, SendError>;
+}
+
+/// Broadcasts a message to all other members; see [`Cluster::broadcast`](crate::Cluster::broadcast).
+#[derive(Clone, Debug)]
+pub struct BroadcastMessage<M> {
+    /// The message, which is serialized on the node's thread.
+    pub message: M,
+}
+
+impl<M: PeerMessage<Result: NoResult>> Message for BroadcastMessage<M> {
+    type Result = Result<BroadcastSent, SendError>;
+}
+
 /// Stops the node without sending a leave message; see [`Cluster::shutdown`](crate::Cluster::shutdown). The
 /// response is sent as soon as the shutdown has begun.
+///
+/// This cuts short a leave that is in progress, so await the response to [`Leave`] first.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "()")]
 pub struct Shutdown;
+
+/// The response to a registration. Without a reply channel, it detaches the guard, which would otherwise be dropped.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct SubscriptionResponse(Result<Subscription, Stopped>);
+
+impl<M: Message<Result = Result<Subscription, Stopped>>> MessageResponse<Node, M> for SubscriptionResponse {
+    fn handle(self, _: &mut Context<Node>, reply: Option<OneshotSender<M::Result>>) {
+        let Self(result) = self;
+        if let Some(reply) = reply {
+            let _ = reply.send(result);
+        } else if let Ok(subscription) = result {
+            subscription.detach();
+        }
+    }
+}
+
+/// Logs that the handler of `request` has failed, because `do_send` drops the error.
+fn log_error(core: &Core, request: &'static str, error: &dyn Display) {
+    let line = LogLine::NodeActorFailed.of(Subject::Kind(request));
+    log!(core, line, warn, request, error = %logs::text(error), "a message to the Node actor has failed");
+}
+
+/// Calls `queue`, and turns a panic in the application's `Serialize` or `Drop` into an error. The panic would otherwise
+/// count towards stopping the node.
+fn queue_guarded<M, T>(message: M, queue: impl FnOnce(&M) -> Result<T, SendError>) -> Result<T, SendError> {
+    let result = catch(|| queue(&message));
+    let _ = catch(|| drop(message));
+    result.unwrap_or_else(|panic| Err(SendError::Encode(format!("Serialize panicked: {panic}"))))
+}
 
 impl Handler<Join> for Node {
     type Result = ResponseActFuture<Self, <Join as Message>::Result>;
 
     fn handle(&mut self, request: Join, _: &mut Context<Self>) -> Self::Result {
         let node = self.node.clone();
-        let response = async move { node.join(request.seeds).await };
+        let response = async move {
+            let result = node.join(request.seeds).await;
+            result.inspect_err(|error| log_error(&node.core, "Join", error))
+        };
         Box::pin(response.into_actor(self))
     }
 }
@@ -159,7 +274,10 @@ impl Handler<SetMeta> for Node {
 
     fn handle(&mut self, request: SetMeta, _: &mut Context<Self>) -> Self::Result {
         let node = self.node.clone();
-        let response = async move { node.update(None, Some(request.meta)).await };
+        let response = async move {
+            let result = node.update(None, Some(request.meta)).await;
+            result.inspect_err(|error| log_error(&node.core, "SetMeta", error))
+        };
         Box::pin(response.into_actor(self))
     }
 }
@@ -169,7 +287,10 @@ impl Handler<SetTags> for Node {
 
     fn handle(&mut self, request: SetTags, _: &mut Context<Self>) -> Self::Result {
         let node = self.node.clone();
-        let response = async move { node.update(Some(request.tags), None).await };
+        let response = async move {
+            let result = node.update(Some(request.tags), None).await;
+            result.inspect_err(|error| log_error(&node.core, "SetTags", error))
+        };
         Box::pin(response.into_actor(self))
     }
 }
@@ -178,7 +299,8 @@ impl Handler<SetPingPayload> for Node {
     type Result = <SetPingPayload as Message>::Result;
 
     fn handle(&mut self, request: SetPingPayload, _: &mut Context<Self>) -> Self::Result {
-        self.node.set_ping_payload(request.payload)
+        let result = self.node.set_ping_payload(request.payload);
+        result.inspect_err(|error| log_error(&self.node.core, "SetPingPayload", error))
     }
 }
 
@@ -197,16 +319,50 @@ impl Handler<ForceLeave> for Node {
 
     fn handle(&mut self, request: ForceLeave, _: &mut Context<Self>) -> Self::Result {
         let node = self.node.clone();
-        let response = async move { node.force_leave(request.name).await };
+        let response = async move {
+            let result = node.force_leave(request.name).await;
+            result.inspect_err(|error| log_error(&node.core, "ForceLeave", error))
+        };
         Box::pin(response.into_actor(self))
     }
 }
 
 impl Handler<Subscribe> for Node {
-    type Result = <Subscribe as Message>::Result;
+    type Result = SubscriptionResponse;
 
     fn handle(&mut self, request: Subscribe, _: &mut Context<Self>) -> Self::Result {
-        self.node.register(Registration::events(request.to, request.replay))
+        let registration = Registration::events(request.to, request.replay);
+        SubscriptionResponse(self.node.register(registration))
+    }
+}
+
+impl<M: PeerMessage> Handler<Serve<M>> for Node {
+    type Result = SubscriptionResponse;
+
+    fn handle(&mut self, request: Serve<M>, _: &mut Context<Self>) -> Self::Result {
+        let registration = Registration::messages(DEFAULT_HANDLER, None, request.to);
+        SubscriptionResponse(self.node.register(registration))
+    }
+}
+
+impl<M: PeerMessage> Handler<SendTo<M>> for Node {
+    type Result = Result<Sent, SendError>;
+
+    fn handle(&mut self, request: SendTo<M>, _: &mut Context<Self>) -> Self::Result {
+        let peer = Peer::new(request.to, self.node.messaging.clone());
+        let result = queue_guarded(request.message, |message| peer.send(message));
+        result.inspect_err(|error| losses::report_unchecked(&self.node.core, peer.id(), M::KIND, error))
+    }
+}
+
+impl<M: PeerMessage<Result: NoResult>> Handler<BroadcastMessage<M>> for Node {
+    type Result = Result<BroadcastSent, SendError>;
+
+    fn handle(&mut self, request: BroadcastMessage<M>, _: &mut Context<Self>) -> Self::Result {
+        let HandleNode { core, messaging, .. } = &*self.node;
+        let result =
+            queue_guarded(request.message, |message| messaging.broadcast_message(message, WhenAlone::Hold));
+        result.inspect_err(|error| losses::report_unchecked_broadcast(core, M::KIND, error))
     }
 }
 

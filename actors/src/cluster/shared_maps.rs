@@ -52,7 +52,10 @@ impl Cluster {
     ///   this map. A full disk is not an error here, but [`flush`](SharedMap::flush) reports it.
     /// - [`ShareError::Options`] if the options are invalid, or differ from an earlier call on this node.
     /// - [`ShareError::UnorderedKey`] if `K` is a `HashMap` or a `HashSet`.
-    /// - Any error of [`shared_map`](Self::shared_map).
+    /// - [`ShareError::Name`] if the name is empty or too long.
+    /// - [`ShareError::TooMany`] if too many shared values are open.
+    /// - [`ShareError::Taken`] if the name is open on this node with different types.
+    /// - [`ShareError::Send`] if the node has stopped, or uses HashiCorp's wire protocol.
     pub async fn shared_map_with<K: Shareable, V: Shareable>(
         &self,
         name: &str,
@@ -133,10 +136,8 @@ impl Cluster {
     /// bytes. Writes from peers are accepted up to twice the limit.
     ///
     /// # Errors
-    /// - [`ShareError::Name`] if the name is empty or too long.
-    /// - [`ShareError::TooMany`] if too many shared values are open.
-    /// - [`ShareError::Taken`] if the name is open on this node with different types.
-    /// - [`ShareError::Send`] if the node has stopped, or uses HashiCorp's wire protocol.
+    /// Returns the errors of [`shared_map_with`](Self::shared_map_with) that do not concern options.
+    #[doc(hidden)]
     pub async fn shared_map<K: Shareable, V: Shareable>(
         &self,
         name: &str,
@@ -150,6 +151,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns the same errors as [`shared_map`](Self::shared_map).
+    #[doc(hidden)]
     pub async fn shared_set<T: Shareable>(&self, name: &str) -> Result<SharedSet<T>, ShareError> {
         self.shared_map(name).await.map(|map| SharedSet { map })
     }
@@ -160,6 +162,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns the same errors as [`shared_map`](Self::shared_map).
+    #[doc(hidden)]
     pub async fn shared_cell<T: Shareable>(&self, name: &str) -> Result<SharedCell<T>, ShareError> {
         self.shared_map(name).await.map(|map| SharedCell { map })
     }
@@ -170,6 +173,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns the same errors as [`shared_map`](Self::shared_map).
+    #[doc(hidden)]
     pub async fn shared_counter(&self, name: &str) -> Result<SharedCounter, ShareError> {
         let map = self.shared_map(name).await?;
         SharedCounter::new(map)

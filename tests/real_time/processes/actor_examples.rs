@@ -20,6 +20,14 @@ fn hello_actor_example_follows_the_members_and_greets_its_peer() {
 }
 
 #[test]
+fn node_actor_example_subscribes_serves_sends_and_broadcasts() {
+    assert_prints(
+        "node_actor",
+        &["ann got: hello from bob", "bob got: hello from ann", "bob got: news from ann"],
+    );
+}
+
+#[test]
 fn restart_example_restarts_an_actor_without_affecting_peers() {
     assert_prints("restart", &["restarted Transport", "bob noticed nothing", "carol noticed nothing"]);
 }

@@ -1,6 +1,7 @@
 //! Application messages: raw and typed, unicast and broadcast, and their outcomes.
 
 mod leaving;
+mod node_actor;
 mod order;
 mod peer_messages;
 mod typed_messages;
@@ -21,6 +22,8 @@ mod broadcasts_before_join;
 mod bulk_transfers;
 #[cfg(feature = "full")]
 mod changed_types;
+#[cfg(feature = "full")]
+mod chat;
 #[cfg(feature = "full")]
 mod concurrency;
 #[cfg(feature = "full")]

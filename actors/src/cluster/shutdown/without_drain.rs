@@ -15,8 +15,7 @@ use crate::runtime::{now, thread};
 impl Cluster {
     /// Waits for SIGTERM or SIGINT (Ctrl-C), and then shuts the service down gracefully.
     ///
-    /// Behind a load balancer, use [`GracefulShutdown`] instead, which keeps serving
-    /// until the balancer has removed the replica.
+    /// Prefer [`GracefulShutdown`], which also keeps serving until a load balancer has removed the replica.
     ///
     /// After the signal, this method awaits `stop_serving`, which should complete when all requests have
     /// finished. The node then [leaves](Cluster::leave) and [shuts down](Cluster::shutdown). This order
@@ -41,6 +40,7 @@ impl Cluster {
     /// # Errors
     /// Returns an error if the node stops before it can leave, or the signal handlers cannot be installed.
     /// `stop_serving` is called only after a signal.
+    #[doc(hidden)]
     pub async fn shutdown_on_signal<F: Future>(
         &self,
         within: Duration,

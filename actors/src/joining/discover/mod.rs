@@ -67,6 +67,13 @@ pub use command::FromCommand;
 pub use file::FromFile;
 pub(crate) use search::{RunningSource, SeedSource, spawn_search};
 
+#[cfg(feature = "dns")]
+pub use crate::joining::resolve::DnsResolver;
+pub use crate::joining::resolve::{Resolver, Resolving, SystemResolver};
+pub use crate::public_types::errors::{JoinError, Refusal};
+pub use crate::public_types::join_state::{JoinState, Joined};
+pub use crate::runtime::refused_peers::RefusedPeer;
+
 /// Maximum number of seed sources per node.
 pub(crate) const MAX_SOURCES: usize = 16;
 

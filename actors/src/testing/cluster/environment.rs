@@ -9,9 +9,10 @@ use std::time::SystemTime;
 
 use memberlist_protocol::internal::lock;
 
+use crate::DEFAULT_PORT;
+use crate::discover::{Resolver, Resolving};
 use crate::network::memory::MemoryNetwork;
 use crate::network::{Binding, Network};
-use crate::{DEFAULT_PORT, Resolver, Resolving};
 
 /// The host name that every test node uses as its seed. Only the simulated [`Dns`] can resolve it.
 pub(super) const SERVICE_NAME: &str = "replicas.test";
