@@ -12,7 +12,9 @@ use std::task::Poll;
 
 use actix::dev::channel::AddressReceiver;
 use actix::dev::{AsyncContextParts, ContextFut, ContextParts, EnvelopeProxy};
-use actix::{Actor, ActorContext, ActorFuture, ActorFutureExt, Addr, AsyncContext, Context, fut};
+use actix::{
+    Actor, ActorContext, ActorFuture, ActorFutureExt, Addr, AsyncContext, Context, SpawnHandle, fut,
+};
 use futures_core::Stream;
 
 use super::Child;
@@ -38,8 +40,8 @@ impl<A: Child> Mailbox<A> {
 
 /// What an actor consists of while it has no instance.
 pub(super) struct Vacancy<A: Child> {
-    /// The context for the next instance, with the futures that `restarting` has scheduled.
-    parts: ContextParts<A>,
+    /// The context in which `restarting` has scheduled futures for the next instance.
+    scheduled: Option<ContextParts<A>>,
     mailbox: Rc<Mailbox<A>>,
 }
 
@@ -47,7 +49,7 @@ impl<A: Child> Vacancy<A> {
     pub(super) fn new(messages: AddressReceiver<A>, addr: Addr<A>) -> Self {
         let messages = RefCell::new(messages);
         let mailbox = Rc::new(Mailbox { messages, _addr: addr, has_handler_returned: Cell::new(false) });
-        Self { parts: mailbox.new_context(), mailbox }
+        Self { scheduled: None, mailbox }
     }
 }
 
@@ -63,12 +65,21 @@ pub(super) struct Instance<A: Child> {
 
 impl<A: Child> Instance<A> {
     /// Prepares `actor` to run. The first poll calls `started`.
-    pub(super) fn new(actor: A, Vacancy { parts, mailbox }: Vacancy<A>) -> Self {
+    pub(super) fn new(actor: A, Vacancy { scheduled, mailbox }: Vacancy<A>) -> Self {
         let mut ctx = Context::new();
-        *ctx.parts() = parts;
-        // A context polls its futures in order, so messages precede what `started` spawns, as in plain actix.
-        ctx.spawn(Feed(mailbox.clone()));
-        // A context polls none of them while it waits, so `boot` precedes the first message.
+        *ctx.parts() = mailbox.new_context();
+        let mut last_handle = ctx.spawn(Feed::new(&mailbox));
+
+        if let Some(mut scheduled) = scheduled {
+            // Both contexts count their handles from 1. Use up those of the scheduled futures, so that the new instance
+            // cannot cancel one of them by mistake. A placeholder that completed would reorder the futures behind it.
+            let last_scheduled = scheduled.spawn(fut::ready(()));
+            while last_handle != last_scheduled {
+                last_handle = ctx.spawn(fut::wrap_future(std::future::pending()));
+            }
+            ctx.wait(adopt(scheduled));
+        }
+        // A context handles no message while it waits, and it runs its latest wait first.
         ctx.wait(fut::ready(()).map(|(), actor: &mut A, ctx| actor.boot(ctx)));
 
         let context = ctx.into_future(actor);
@@ -91,8 +102,8 @@ impl<A: Child> Instance<A> {
             *self.context.ctx().parts() = self.mailbox.new_context();
             self.context.restart();
         });
-        let parts = mem::replace(self.context.ctx().parts(), self.mailbox.new_context());
-        let vacancy = Vacancy { parts, mailbox: self.mailbox.clone() };
+        let scheduled = mem::replace(self.context.ctx().parts(), self.mailbox.new_context());
+        let vacancy = Vacancy { scheduled: Some(scheduled), mailbox: self.mailbox.clone() };
 
         // Dropping a context that is still running would call `stopping` and `stopped` on the broken instance.
         self.ctx().terminate();
@@ -111,7 +122,7 @@ impl<A: Child> Instance<A> {
         // In a handler, `ctx.handle()` refers to the feed, so the actor can cancel it by mistake.
         let has_feed = Rc::strong_count(&self.mailbox) > 1;
         if polled.is_pending() && !has_feed {
-            let feed = Feed(self.mailbox.clone());
+            let feed = Feed::new(&self.mailbox);
             self.ctx().spawn(feed);
             cx.waker().wake_by_ref();
         }
@@ -119,33 +130,69 @@ impl<A: Child> Instance<A> {
     }
 }
 
+/// Returns a future for `ctx.wait` that moves the futures of `scheduled` into the running context, behind its own.
+///
+/// actix takes over a context's new futures after each wait, so it is enough to put `scheduled` in place between two
+/// waits. The handles that `scheduled` has cancelled are those of the old instance, and stay behind.
+fn adopt<A: Child>(scheduled: ContextParts<A>) -> impl ActorFuture<A, Output = ()> {
+    fut::ready(()).map(move |(), _, ctx: &mut Context<A>| {
+        let own = mem::replace(ctx.parts(), scheduled);
+        ctx.wait(fut::ready(()).map(move |(), _, ctx: &mut Context<A>| *ctx.parts() = own));
+    })
+}
+
 /// The future that hands the messages of the lasting mailbox to an instance. It never completes.
-struct Feed<A: Actor>(Rc<Mailbox<A>>);
+///
+/// actix begins each pass over a context's futures at the first one, and ends the pass at a future that waits. The feed
+/// must therefore stay first, or streams whose handlers wait could starve it.
+struct Feed<A: Actor> {
+    mailbox: Rc<Mailbox<A>>,
+    /// Whether the feed's previous turn has ended the pass.
+    has_waited: bool,
+}
+
+impl<A: Child> Feed<A> {
+    fn new(mailbox: &Rc<Mailbox<A>>) -> Self {
+        Self { mailbox: mailbox.clone(), has_waited: false }
+    }
+
+    /// Handles messages until the mailbox is empty or the actor waits.
+    fn handle_messages(&self, actor: &mut A, ctx: &mut Context<A>, cx: &mut task::Context<'_>) {
+        let mut messages = self.mailbox.messages.borrow_mut();
+        for _ in 0..MAX_MESSAGES_PER_POLL {
+            if ctx.waiting() {
+                return;
+            }
+            let Poll::Ready(Some(mut message)) = Pin::new(&mut *messages).poll_next(cx) else { return };
+
+            message.handle(actor, ctx);
+            self.mailbox.has_handler_returned.set(true);
+        }
+        cx.waker().wake_by_ref();
+    }
+}
 
 impl<A: Child> ActorFuture<A> for Feed<A> {
     type Output = ();
 
     fn poll(
-        self: Pin<&mut Self>,
+        mut self: Pin<&mut Self>,
         actor: &mut A,
         ctx: &mut Context<A>,
         cx: &mut task::Context<'_>,
     ) -> Poll<()> {
-        let Self(mailbox) = &*self;
-        let mut messages = mailbox.messages.borrow_mut();
-        for _ in 0..MAX_MESSAGES_PER_POLL {
-            if ctx.waiting() {
-                return Poll::Pending;
-            }
-            let Poll::Ready(Some(mut message)) = Pin::new(&mut *messages).poll_next(cx) else {
-                return Poll::Pending;
-            };
-
-            message.handle(actor, ctx);
-            mailbox.has_handler_returned.set(true);
+        // Skip one turn after a wait, or handlers that wait could starve the other futures.
+        if mem::take(&mut self.has_waited) {
+            cx.waker().wake_by_ref();
+        } else {
+            self.handle_messages(actor, ctx, cx);
         }
 
-        cx.waker().wake_by_ref();
+        if ctx.waiting() {
+            self.has_waited = true;
+            // actix moves a future that waits to the end, unless it also cancels one. No future has this handle.
+            ctx.cancel_future(SpawnHandle::default());
+        }
         Poll::Pending
     }
 }

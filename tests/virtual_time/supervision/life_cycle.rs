@@ -7,7 +7,7 @@ use std::time::Duration;
 use actix::prelude::*;
 use actix_memberlist::supervisor::{Child, Ended, Event, RestartPolicy, Supervisor};
 use futures_util::future::join_all;
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 use memberlist_tests::campaign::spawn;
 use memberlist_tests::log::Log;
 use memberlist_tests::{ms, paused, secs};
@@ -26,6 +26,8 @@ struct Script {
     failing: RefCell<Vec<&'static str>>,
     /// The steps that each instance takes in `started`.
     on_start: RefCell<Vec<Step>>,
+    /// The steps that each instance takes in `restarting`.
+    on_restart: RefCell<Vec<Step>>,
     /// The time for which the next `stopping` delays the stop.
     flush_time: Cell<Duration>,
 }
@@ -53,10 +55,15 @@ enum Step {
     Timer,
     Stream,
     EndingStream,
+    /// Adds an endless stream that begins after a second, and whose handler waits for each item.
+    SlowStream,
     Wait,
     SendToSelf,
     SendPanicToSelf,
     CancelOwnHandle,
+    /// Cancels the handles that the first futures of a context have.
+    CancelEarlyHandles,
+    CancelNewTimer,
     Stop,
     Terminate,
 }
@@ -97,14 +104,28 @@ impl Probe {
             Step::Notify => ctx.notify(note("notified")),
             Step::Timer => _ = ctx.run_later(ms(10), |probe, _| probe.note("timer")),
             Step::Stream => {
-                let items = futures_util::StreamExt::chain(stream::iter([(), ()]), stream::pending());
+                let items = stream::iter([(), ()]).chain(stream::pending());
                 ctx.add_stream(items);
             }
             Step::EndingStream => _ = ctx.add_stream(stream::iter([()])),
+            Step::SlowStream => {
+                _ = ctx.add_stream(stream::once(sleep(secs(1))).flat_map(|()| stream::repeat(Step::Wait)))
+            }
             Step::Wait => ctx.wait(sleep(ms(20)).into_actor(self).map(|(), probe, _| probe.note("waited"))),
             Step::SendToSelf => ctx.address().do_send(note("own")),
             Step::SendPanicToSelf => ctx.address().do_send(poison()),
             Step::CancelOwnHandle => _ = ctx.cancel_future(ctx.handle()),
+            Step::CancelEarlyHandles => {
+                let handles =
+                    std::iter::successors(Some(SpawnHandle::default()), |handle| Some(handle.next()));
+                for handle in handles.take(8) {
+                    ctx.cancel_future(handle);
+                }
+            }
+            Step::CancelNewTimer => {
+                let handle = ctx.run_later(ms(10), |probe, _| probe.note("cancelled"));
+                ctx.cancel_future(handle);
+            }
             Step::Stop => ctx.stop(),
             Step::Terminate => ctx.terminate(),
         }
@@ -151,6 +172,9 @@ impl Supervised for Probe {
     fn restarting(&mut self, ctx: &mut Context<Self>) {
         self.note("restarting");
         ctx.notify_later(note("scheduled"), ms(1));
+        for step in self.script.on_restart.borrow().iter() {
+            self.take(*step, ctx);
+        }
     }
 }
 
@@ -173,6 +197,12 @@ impl Handler<Do> for Probe {
 impl StreamHandler<()> for Probe {
     fn handle(&mut self, (): (), _: &mut Context<Self>) {
         self.note("item");
+    }
+}
+
+impl StreamHandler<Step> for Probe {
+    fn handle(&mut self, step: Step, ctx: &mut Context<Self>) {
+        self.take(step, ctx);
     }
 }
 
@@ -300,6 +330,69 @@ fn handler_that_cancels_its_own_handle_gets_further_messages() {
         assert!(plain.contains("second(1) last(1)"), "{plain}");
         assert_eq!(supervised, plain);
     });
+}
+
+#[test]
+fn streams_that_wait_do_not_starve_the_mailbox() {
+    paused(async {
+        for (streams, earlier_waits, has_restarted) in
+            (2..5).flat_map(|n| [(n, 0, false), (n, 1, false), (n, 2, true)])
+        {
+            let bench = Bench::started().await;
+            if has_restarted {
+                bench.calls_after_panic().await;
+            }
+            for _ in 0..streams {
+                for _ in 0..earlier_waits {
+                    bench.probe.do_send(Do(vec![Step::Wait]));
+                }
+                bench.probe.do_send(Do(vec![Step::SlowStream]));
+            }
+
+            sleep(secs(2)).await;
+            for _ in 0..20 {
+                let response = timeout(secs(1), bench.probe.send(Do(vec![Step::Wait]))).await;
+                assert_eq!(response, Ok(Ok(())), "{streams} {earlier_waits} {has_restarted}");
+            }
+            bench.supervisor.stop().await;
+        }
+    });
+}
+
+#[test]
+fn handlers_that_wait_do_not_starve_a_timer() {
+    paused(async {
+        let bench = Bench::started().await;
+        bench.probe.send(Do(vec![Step::Timer])).await.unwrap();
+        for _ in 0..100 {
+            bench.probe.do_send(Do(vec![Step::Wait]));
+        }
+        sleep(ms(50)).await;
+        assert!(bench.script.take_calls().contains("timer(1)"));
+    });
+}
+
+#[test]
+fn neither_instance_cancels_the_futures_of_the_other() {
+    let cases = [
+        (vec![Step::CancelEarlyHandles], vec![Step::Timer]),
+        (vec![Step::Timer, Step::Notify], vec![Step::CancelNewTimer]),
+        (vec![Step::Timer], vec![Step::Wait]),
+    ];
+    for (on_restart, on_start) in cases {
+        paused(async {
+            let bench = Bench::started().await;
+            bench.script.on_restart.replace(on_restart);
+            bench.script.on_start.replace(on_start);
+            bench.probe.do_send(poison());
+            bench.probe.do_send(Do(vec![Step::CancelNewTimer]));
+            sleep(secs(1)).await;
+
+            let calls = bench.script.take_calls();
+            assert!(calls.contains("scheduled(2)") && calls.contains("timer(2)"), "{calls}");
+            assert!(!calls.contains("cancelled"), "{calls}");
+        });
+    }
 }
 
 #[test]
