@@ -144,11 +144,15 @@ pub fn admit(members: &Members, header: &StateHeader) -> Result<(), Refusal> {
 }
 
 /// Checks that a join brings together no live members with incompatible versions, because they would have different
-/// member lists. Any other push/pull passes.
+/// member lists. Any other push/pull passes. `pending` has the admitted states that are not merged yet.
 ///
 /// # Errors
-/// Returns [`Refusal::Version`] if a live member in `peer` is incompatible with a live member in `members`.
-pub fn admit_members(members: &Members, peer: &State) -> Result<(), Refusal> {
+/// Returns [`Refusal::Version`] if a live member in `peer` is incompatible with one in `members` or `pending`.
+pub fn admit_members<'a>(
+    members: &Members,
+    pending: impl IntoIterator<Item = &'a State>,
+    peer: &State,
+) -> Result<(), Refusal> {
     if !peer.header.join {
         return Ok(());
     }
@@ -161,7 +165,9 @@ pub fn admit_members(members: &Members, peer: &State) -> Result<(), Refusal> {
             own_versions.add(member.versions);
         }
     }
-    if own_versions.can_talk_to(peer.live_versions) { Ok(()) } else { Err(Refusal::Version) }
+
+    let mut groups = pending.into_iter().map(|state| state.live_versions).chain([own_versions]);
+    if groups.all(|group| group.can_talk_to(peer.live_versions)) { Ok(()) } else { Err(Refusal::Version) }
 }
 
 /// Checks that the peer's address is within the allowed networks. The local node itself always passes.

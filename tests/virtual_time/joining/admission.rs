@@ -7,12 +7,13 @@ use std::pin::Pin;
 use std::task::{Context as Cx, Poll};
 
 use actix_memberlist::network::{Binding, Connection, Host, Interface, Network, SystemNetwork};
+use actix_memberlist::testing::memory::Link;
 use actix_memberlist::{
     Cluster, Config, JoinError, MemberState, Refusal, StartError, Until, VersionRange, Wire,
 };
 use memberlist_tests::altered_network::{Alteration, Altered};
 use memberlist_tests::loopback::started;
-use memberlist_tests::{World, addr, paused, secs};
+use memberlist_tests::{World, addr, ms, paused, secs};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::names;
@@ -168,6 +169,21 @@ fn join_is_refused_while_any_live_member_is_incompatible() {
             join(&new, "10.0.0.2").await.expect("the incompatible member has left");
         });
     }
+}
+
+#[test]
+fn seed_admits_only_one_of_two_incompatible_nodes_that_join_concurrently() {
+    paused(async {
+        let world = World::new(5, Config::lan());
+        world.network.set_default(Link { latency: ms(1)..ms(1), ..Link::default() });
+        let old = node(&world, "old", "10.0.0.1:7946", speaking(1, 1, 1)).await;
+        let both = node(&world, "both", "10.0.0.2:7946", speaking(1, 2, 1)).await;
+        let new = node(&world, "new", "10.0.0.3:7946", speaking(1, 2, 2)).await;
+
+        let (first, second) = tokio::join!(join(&old, "10.0.0.2"), join(&new, "10.0.0.2"));
+        assert_ne!(first.is_ok(), second.is_ok());
+        assert_eq!(names(&both).len(), 2);
+    });
 }
 
 #[test]

@@ -149,7 +149,8 @@ impl NodeState {
         let config = &self.node.core.config;
         let mut state = self.state.borrow_mut();
         push_pull::admit(&state.members, &peer_state.header)?;
-        push_pull::admit_members(&state.members, peer_state)?;
+        let pending = state.merge_queue.iter().map(|merge| &*merge.peer_state);
+        push_pull::admit_members(&state.members, pending, peer_state)?;
 
         // Check the peer's own record, if its state has one. A dialling peer must not use another member's name.
         let sender = peer_state.sender().map_err(|_| Refusal::Wire)?;
