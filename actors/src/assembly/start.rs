@@ -4,7 +4,7 @@
 //! refers to earlier ones, which determines the order of the steps. The order of the random draws must not change
 //! either, because a test with a fixed seed must replay identically.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -462,6 +462,7 @@ fn create_membership_node(
         seen_broadcasts: SeenBroadcasts::default(),
         shared_state_count: handle.shared_state_count.clone(),
         has_admission_control: plan.admit.is_some(),
+        was_declared_dead: Cell::new(false),
     }
 }
 

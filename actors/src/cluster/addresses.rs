@@ -73,7 +73,8 @@ impl Cluster {
     ///
     /// If the address has ended or is malformed, the handle's calls fail.
     pub fn resolve<M: PeerMessage>(&self, address: &Address<M>) -> Remote<M> {
-        Remote::new(self.node().messaging.clone(), address)
+        let node = self.node();
+        Remote::new(node.messaging.clone(), address, |id| node.inbounds.is_connected(id))
     }
 }
 

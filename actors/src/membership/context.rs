@@ -1,7 +1,7 @@
 //! The state that the five membership actors share: Transport, NodeState, FailureDetector, BroadcastQueue and
 //! Delegates. Each of them reaches this state through its field `node`.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -38,4 +38,6 @@ pub(crate) struct MembershipNode {
     pub(crate) shared_state_count: Arc<AtomicUsize>,
     /// Whether the application controls the admission of joining nodes.
     pub(crate) has_admission_control: bool,
+    /// Whether NodeState has learned of this node's own death, which FailureDetector has yet to publish.
+    pub(crate) was_declared_dead: Cell<bool>,
 }

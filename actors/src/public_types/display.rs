@@ -120,7 +120,7 @@ impl Display for NodeEvent {
             }
             Self::GaveUp { actor } => write!(f, "the node is stopping: {actor} has panicked too often"),
             Self::Stopped => f.write_str("the node has stopped"),
-            Self::DeclaredDead => f.write_str("peers have declared this node dead"),
+            Self::DeclaredDead => f.write_str("peers had declared this node dead"),
         }
     }
 }
@@ -279,7 +279,7 @@ mod tests {
                 "peers cannot reach this node: 3 members failed to reach this node (n3, n5 and n2); \
                     peers try to reach it at 10.0.0.2:7946, which is not an address of this host",
             ),
-            (NodeEvent::DeclaredDead, "peers have declared this node dead"),
+            (NodeEvent::DeclaredDead, "peers had declared this node dead"),
             (NodeEvent::Reachable, "this node is reachable again"),
             (NodeEvent::Oldest { member: Some(member("n4").into()) }, "n4 is the oldest member"),
             (NodeEvent::Oldest { member: None }, "no member is known to be the oldest"),

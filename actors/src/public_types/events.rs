@@ -255,10 +255,14 @@ pub enum NodeEvent {
         /// [`Config::max_state_size`](crate::Config::max_state_size).
         max: usize,
     },
-    /// Peers have declared this node dead, for example after a pause or a partition, and the node is rejoining.
+    /// Peers have declared this node dead, for example after a pause or a partition. The event follows once a peer answers
+    /// this node again.
     ///
     /// Those peers have seen this node's [addresses](crate::Remote::ended) end, although the addresses still work.
     /// Repeat the subscriptions that gave them out.
+    ///
+    /// A peer that was cut off itself may drop this node's addresses without causing this event. This node then sees
+    /// that peer die and join again.
     DeclaredDead,
 }
 

@@ -44,8 +44,17 @@ mod actors {
 
 const NODES: usize = 10;
 
+#[derive(Clone, Copy, Debug)]
+enum Outage {
+    UnplugsRoom,
+    UnplugsSession,
+    /// The session's connections survive, so its next message can pass its refutation.
+    FreezesSession,
+    MutesSession,
+}
+
 /// Starts a chat, cuts off one node for `duration`, and returns the number of sessions in the room 30 s later.
-async fn sessions_after_outage(seed: u64, cuts_off_room: bool, duration: Duration) -> usize {
+async fn sessions_after_outage(seed: u64, outage: Outage, duration: Duration) -> usize {
     let world = World::cluster(seed, Config::lan(), NODES).await;
     let services = join_all(world.nodes.iter().map(async |node| Services::start(node).await.unwrap())).await;
     let rooms: Vec<_> =
@@ -58,10 +67,16 @@ async fn sessions_after_outage(seed: u64, cuts_off_room: bool, duration: Duratio
     sleep(secs(20)).await;
     assert_eq!(rooms[holder()].send(actors::CountSessions).await, Ok(NODES), "seed {seed}");
 
-    let victim = if cuts_off_room { holder() } else { (holder() + 1) % NODES };
-    world.network.unplug(addr(victim));
+    let session = addr((holder() + 1) % NODES);
+    match outage {
+        Outage::UnplugsRoom => world.network.unplug(addr(holder())),
+        Outage::UnplugsSession => world.network.unplug(session),
+        Outage::FreezesSession => world.network.freeze(session),
+        Outage::MutesSession => (0..NODES).for_each(|i| world.network.cut(session, addr(i))),
+    }
     sleep(duration).await;
-    world.network.plug_in(addr(victim));
+    world.network.thaw(session);
+    world.network.heal();
     sleep(secs(30)).await;
     rooms[holder()].send(actors::CountSessions).await.unwrap()
 }
@@ -73,18 +88,15 @@ fn manual_shows_the_tested_chat() {
 
 #[test]
 fn every_session_is_back_in_the_room_after_an_outage() {
-    let mut short = Vec::new();
-    for seed in seeds(0..3) {
-        for (cuts_off_room, seconds) in
-            [false, true].into_iter().flat_map(|room| [3, 6, 10, 60].map(|s| (room, s)))
+    let outages = [Outage::UnplugsRoom, Outage::UnplugsSession, Outage::FreezesSession, Outage::MutesSession];
+    for seed in seeds(0..2) {
+        for (outage, seconds) in
+            outages.iter().flat_map(|outage| [4, 6, 10, 60].map(|seconds| (*outage, seconds)))
         {
-            let sessions = paused(sessions_after_outage(seed, cuts_off_room, secs(seconds)));
-            if sessions != NODES {
-                short.push((seed, cuts_off_room, seconds, sessions));
-            }
+            let sessions = paused(sessions_after_outage(seed, outage, secs(seconds)));
+            assert_eq!(sessions, NODES, "seed {seed}: {outage:?} for {seconds} s");
         }
     }
-    assert_eq!(short, []);
 }
 
 #[test]

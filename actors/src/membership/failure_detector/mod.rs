@@ -32,7 +32,7 @@ use crate::context::packets::Via;
 use crate::membership::context::MembershipNode;
 use crate::metrics::DropReason;
 use crate::metrics::actor_names::DETECTOR;
-use crate::public_types::{AskError, Cause, NotSent, Pinged, SendError};
+use crate::public_types::{AskError, Cause, NodeEvent, NotSent, Pinged, SendError};
 use crate::runtime::{LogLine, Timer, Wakeup, Wakeups, log, logs, now};
 use crate::supervisor::Child;
 
@@ -243,6 +243,7 @@ impl FailureDetector {
                 }
                 tracing::trace!(member = %logs::node(&id), ?rtt, "answered");
                 self.publish_rtt(&id, rtt, payload);
+                self.publish_own_death();
                 self.recheck_udp(&id);
             }
             Action::Answered { seq, rtt, by: run } => self.end_ping(seq, Ok(PingResponse { rtt, run })),
@@ -255,7 +256,10 @@ impl FailureDetector {
             }
             // A node that claims a member's name has answered its probe.
             Action::Found { alive } => node.shared.push_update(ToState::Alive { alive, answered: true }),
-            Action::UdpLost { id } => self.on_answer_only_over_stream(&id),
+            Action::UdpLost { id } => {
+                self.publish_own_death();
+                self.on_answer_only_over_stream(&id);
+            }
         }
     }
 
@@ -281,6 +285,14 @@ impl FailureDetector {
     /// Returns the member `id` if it is alive or suspect, and its packets travel over a packet stream.
     fn member_on_stream(&self, id: &NodeId) -> Option<Arc<Member>> {
         self.node.core.live_member(id).filter(|member| self.node.local.uses_stream(member.addr))
+    }
+
+    /// Publishes that peers have declared this node dead, if they have. This waits for an answered probe, because the
+    /// application reacts by sending messages, which a node that is still cut off would lose.
+    fn publish_own_death(&self) {
+        if self.node.was_declared_dead.take() {
+            self.node.core.node_events.publish(&NodeEvent::DeclaredDead);
+        }
     }
 
     /// Publishes the round-trip time and ack payload of a successful probe to the ping subscribers, if there

@@ -11,7 +11,6 @@ use memberlist_protocol::membership::{Accusation, Evidence, Member, MemberState,
 
 use crate::context::actor_messages::{ToDetector, ToState};
 use crate::metrics::{Counters, increment};
-use crate::public_types::NodeEvent;
 use crate::runtime::{LogLine, Subject, log, logs};
 
 use super::{MembershipState, NodeState};
@@ -252,7 +251,7 @@ impl NodeState {
             "peers declared this node dead; refuting (possible causes: process pause, overload, \
                 partition)"
         );
-        self.node.core.node_events.publish(&NodeEvent::DeclaredDead);
+        self.node.was_declared_dead.set(true);
     }
 
     /// Counts the membership update in an inbox message for the test hooks.

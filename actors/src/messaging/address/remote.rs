@@ -5,7 +5,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use memberlist_protocol::membership::{NodeId, View};
+use memberlist_protocol::membership::{MemberState, NodeId, View};
 
 use super::watch;
 use crate::messaging::context::MessagingNode;
@@ -24,6 +24,12 @@ fn is_known(view: &View, id: &NodeId) -> bool {
     id.name() == view.local().name() || view.get(id.name()).is_some_and(|member| member.id == *id)
 }
 
+/// Returns whether this node has nothing more to learn about `id` before it can make or refuse a call.
+fn is_settled(view: &View, id: &NodeId) -> bool {
+    let is_dead = view.get(id.name()).is_some_and(|member| member.state == MemberState::Dead);
+    is_known(view, id) && !is_dead
+}
+
 /// A handle for sending messages to the actor at an [`Address`]. Get it from
 /// [`Cluster::resolve`](crate::Cluster::resolve).
 ///
@@ -31,19 +37,29 @@ fn is_known(view: &View, id: &NodeId) -> bool {
 /// [`Cause::NoHandler`](crate::Cause::NoHandler), or with [`SendError::Gone`] if the actor's node is not a member.
 ///
 /// If this node does not know the actor's node yet, all calls except [`send`](Self::send) wait for that node, until
-/// 3 s after `resolve`.
+/// 3 s after `resolve`. They also wait for a node that is listed as dead but still has a connection to this node,
+/// because its messages can arrive before its refutation.
 pub struct Remote<M> {
     pub(crate) peer: Peer,
-    /// The time until which calls wait for the actor's node. Set if that node was unknown when the address was resolved.
+    /// The time until which calls wait for the actor's node. Set if that node was expected when the address was resolved.
     waits_until: Option<Instant>,
     message: PhantomData<fn(M)>,
 }
 
 impl<M: PeerMessage> Remote<M> {
-    pub(crate) fn new(node: Arc<MessagingNode>, address: &Address<M>) -> Self {
+    /// `is_connected` returns whether a node has a connection to this node.
+    pub(crate) fn new(
+        node: Arc<MessagingNode>,
+        address: &Address<M>,
+        is_connected: impl FnOnce(&NodeId) -> bool,
+    ) -> Self {
         // An invalid address gets the wildcard ID, which is never a member, so all calls fail.
         let (id, number) = address.parse().unwrap_or_else(|| (NodeId::anybody(), 0));
-        let may_appear = !id.is_anybody() && !is_known(&node.core.view.borrow(), &id);
+        let (is_known, is_settled) = {
+            let view = node.core.view.borrow();
+            (is_known(&view, &id), is_settled(&view, &id))
+        };
+        let may_appear = !id.is_anybody() && !is_settled && (!is_known || is_connected(&id));
 
         Self {
             peer: Peer::new(id, node).into_numbered(number),
@@ -106,7 +122,7 @@ impl<M: PeerMessage> Remote<M> {
     /// Returns whether the actor's node is unknown, and the gossip about it may still arrive.
     fn may_appear(&self) -> bool {
         let is_waiting = self.waits_until.is_some_and(|waits_until| now() < waits_until);
-        is_waiting && !is_known(&self.peer.node.core.view.borrow(), self.peer.id())
+        is_waiting && !is_settled(&self.peer.node.core.view.borrow(), self.peer.id())
     }
 
     /// Waits for at most `timeout` until the actor's node is known. Returns the time that has passed.
@@ -119,7 +135,7 @@ impl<M: PeerMessage> Remote<M> {
         let core = &self.peer.node.core;
         let start = now();
         let mut views = core.view.follow();
-        let node_is_known = views.until(|view| is_known(view, self.peer.id()));
+        let node_is_known = views.until(|view| is_settled(view, self.peer.id()));
         let deadline = waits_until.min(after(timeout));
         // Boxing keeps the future small for the calls that need not wait.
         let _ = Box::pin(core.timers.timeout_at(deadline.into(), node_is_known)).await;

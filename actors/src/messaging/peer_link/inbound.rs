@@ -222,6 +222,13 @@ impl Inbounds {
         }
     }
 
+    /// Returns whether `peer` has a connection to this node.
+    pub(crate) fn is_connected(&self, peer: &NodeId) -> bool {
+        let key = InboundKey { peer: peer.clone(), is_authenticated: true };
+        let inbound = lock(&self.links).get(&key).cloned();
+        inbound.is_some_and(|inbound| inbound.has_open_connection())
+    }
+
     /// Returns whether a reachable peer has a connection to this node.
     pub(crate) fn has_connections(&self, core: &Core) -> bool {
         let links = lock(&self.links);

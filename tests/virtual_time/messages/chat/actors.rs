@@ -88,8 +88,10 @@ impl Handler<ServiceEvent> for Session {
     type Result = ();
 
     fn handle(&mut self, event: ServiceEvent, _: &mut Context<Self>) {
-        if matches!(event, ServiceEvent::Snapshot(_) | ServiceEvent::Up(_)) {
-            self.join();
+        match event {
+            ServiceEvent::Snapshot(rooms) if !rooms.is_empty() => self.join(),
+            ServiceEvent::Up(_) => self.join(),
+            _ => {}
         }
     }
 }
