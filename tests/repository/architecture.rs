@@ -56,7 +56,7 @@ channel
 handlers
 send_queues
 answers  broadcasts  outcome  senders  subscription  traced_response  transfers
-main_user  message_bytes  type_mismatches",
+detached  main_user  message_bytes  type_mismatches",
     ..NODE
 };
 

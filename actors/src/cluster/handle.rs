@@ -19,6 +19,7 @@ use crate::context::NodeShared;
 use crate::joining::JoiningNode;
 use crate::maps::replicator::{Replicas, Replicator};
 use crate::messaging::context::MessagingNode;
+use crate::messaging::detached::DetachedSubscriptions;
 use crate::messaging::peer_link::Inbounds;
 use crate::metrics::Metrics;
 use crate::network::{Endpoint, Network};
@@ -73,6 +74,7 @@ pub(crate) struct HandleNode {
     pub(crate) simulation_rng: Option<SimulationRng>,
     /// The node's sockets. The reference is weak, because a handle must not keep the port of a stopped node.
     pub(super) endpoint: Weak<dyn Endpoint>,
+    pub(super) detached: Arc<DetachedSubscriptions>,
     /// The actors to notify before the node leaves.
     pub(super) before_leave: Mutex<Vec<Recipient<BeforeLeave>>>,
     /// The links from peers, whose responses a leave delivers.
@@ -126,6 +128,7 @@ impl HandleNode {
             network_kind,
             simulation_rng,
             endpoint: Arc::downgrade(endpoint),
+            detached: Arc::default(),
             before_leave: Mutex::default(),
             inbounds: Arc::default(),
             life: Latest::new(Life::default()),

@@ -138,7 +138,7 @@ pub struct ForceLeave {
 /// Subscribes to member events; see [`Cluster::subscribe`](crate::Cluster::subscribe).
 ///
 /// With `do_send`, the subscription lasts until the subscriber or the node stops. `send` returns a [`Subscription`],
-/// which you must keep or detach.
+/// which you must keep or detach. A pattern such as `Ok(Ok(_))` drops it.
 #[derive(Message)]
 #[rtype(result = "Result<Subscription, Stopped>")]
 pub struct Subscribe {
@@ -309,7 +309,10 @@ impl Handler<Ping> for Node {
 
     fn handle(&mut self, request: Ping, _: &mut Context<Self>) -> Self::Result {
         let node = self.node.clone();
-        let response = async move { node.shared.ping(&request.name, request.addr).await };
+        let response = async move {
+            let result = node.shared.ping(&request.name, request.addr).await;
+            result.inspect_err(|error| log_error(&node.core, "Ping", error))
+        };
         Box::pin(response.into_actor(self))
     }
 }

@@ -18,6 +18,7 @@ use crate::cluster::pump::Events;
 use crate::context::NodeShared;
 use crate::context::actor_messages::{SharedStateRegistration, ToDelegates};
 use crate::messaging::answers::Handled;
+use crate::messaging::detached::Subscriber;
 use crate::messaging::handlers::{Batch, FlowGate, Forward, HandlerOwner, HandlerRegistration};
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::{FromPeer, PeerMessage, Request};
@@ -47,6 +48,8 @@ pub(crate) struct Registration {
     purpose: String,
     /// `None` unless the registration is for a handler of typed messages.
     served: Option<ServedType>,
+    /// `None` unless the registration is for events.
+    pub(super) subscriber: Option<Subscriber>,
     is_actor_running: Box<dyn Fn() -> bool + Send>,
     build_message: BuildMessage,
 }
@@ -86,6 +89,7 @@ impl Registration {
         Self {
             purpose: purpose.into(),
             served: None,
+            subscriber: None,
             is_actor_running: Box::new(move || actor.connected()),
             build_message: Box::new(build_message),
         }
@@ -135,8 +139,17 @@ impl Registration {
 /// The `Delegates` actor publishes the member events, so it gets their queue. Any other queue is added to its publisher
 /// when the message is built, and the message only asks `Delegates` to run the pump.
 impl Registration {
+    fn subscription<M: Message<Result: Send> + Send + 'static>(
+        purpose: &str,
+        actor: Recipient<M>,
+        build_message: impl FnOnce(&Arc<NodeShared>, u64) -> ToDelegates + Send + 'static,
+    ) -> Self {
+        let subscriber = Some(Subscriber::of(&actor));
+        Self { subscriber, ..Self::new(purpose, actor, build_message) }
+    }
+
     pub(crate) fn events(actor: Recipient<MemberEvent>, replay: Replay) -> Self {
-        Self::new("member events", actor.clone(), move |shared, number| {
+        Self::subscription("member events", actor.clone(), move |shared, number| {
             let (events, queue) = Events::new(&shared.core);
             let pump: Pump = Box::pin(pump::pump_events(events, actor));
             ToDelegates::Subscribe(NewSubscription { number, queue: Some(queue), replay, pump: Some(pump) })
@@ -144,7 +157,7 @@ impl Registration {
     }
 
     pub(crate) fn node_events(actor: Recipient<NodeEvent>) -> Self {
-        Self::new("node events", actor.clone(), move |shared, number| {
+        Self::subscription("node events", actor.clone(), move |shared, number| {
             let core = &shared.core;
             let queue =
                 SubscriberQueue::new(core.config.subscriber_queue_depth, usize::MAX, Overflow::Refuse);
@@ -156,7 +169,7 @@ impl Registration {
     }
 
     pub(crate) fn link_events(actor: Recipient<LinkEvent>) -> Self {
-        Self::new("link events", actor.clone(), move |shared, number| {
+        Self::subscription("link events", actor.clone(), move |shared, number| {
             let core = &shared.core;
             let queue =
                 SubscriberQueue::new(core.config.subscriber_queue_depth, usize::MAX, Overflow::Refuse);
@@ -168,7 +181,7 @@ impl Registration {
     }
 
     pub(crate) fn pings(actor: Recipient<Pinged>) -> Self {
-        Self::new("ping events", actor.clone(), move |shared, number| {
+        Self::subscription("ping events", actor.clone(), move |shared, number| {
             let core = &shared.core;
             let queue =
                 SubscriberQueue::new(core.config.subscriber_queue_depth, MAX_QUEUED_BYTES, Overflow::Refuse);
@@ -282,6 +295,7 @@ impl Registration {
         Self {
             purpose: M::KIND.to_owned(),
             served: Some(served),
+            subscriber: None,
             is_actor_running: Box::new(|| true),
             build_message: Box::new(move |_, number| ToDelegates::Serve(build_handler(number))),
         }

@@ -154,10 +154,16 @@ impl HandleNode {
     }
 
     /// Registers an actor until the returned subscription is dropped.
-    pub(crate) fn register(&self, registration: Registration) -> Result<Subscription, Stopped> {
+    pub(crate) fn register(&self, mut registration: Registration) -> Result<Subscription, Stopped> {
         let number = self.core.next_id();
+        let subscriber = registration.subscriber.take();
         let message = registration.into_message(&self.shared, number);
         self.shared.mailboxes.delegates.push_unbounded(message).map_err(|_| Stopped)?;
-        Ok(Subscription::new(number, &self.shared.mailboxes.delegates))
+
+        let mut subscription = Subscription::new(number, &self.shared.mailboxes.delegates);
+        if let Some(subscriber) = subscriber {
+            subscription.set_subscriber(subscriber, self.detached.clone());
+        }
+        Ok(subscription)
     }
 }

@@ -10,6 +10,7 @@ pub(crate) mod answers;
 pub(crate) mod broadcasts;
 pub(crate) mod channel;
 pub(crate) mod context;
+pub(crate) mod detached;
 pub(crate) mod dispatch;
 pub(crate) mod function;
 pub(crate) mod handlers;

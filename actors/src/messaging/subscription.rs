@@ -1,8 +1,10 @@
 //! The guard that keeps a subscription or a handler registered.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Weak};
 
 use crate::context::actor_messages::{Backlog, ToDelegates};
+use crate::messaging::detached::{DetachedSubscriptions, Subscriber};
 use crate::runtime::Inbox;
 
 /// Keeps a subscriber or a handler registered. Dropping this value cancels the registration, unless it was
@@ -16,6 +18,14 @@ pub struct Subscription {
     number: u64,
     /// The inbox of the actor that holds the registration. `None` once the subscription is detached or cancelled.
     delegates: Option<Weak<Inbox<ToDelegates>>>,
+    /// Set for a subscription to events.
+    events: AssertUnwindSafe<Option<Box<EventSubscription>>>,
+}
+
+/// What a subscription to events needs in order to replace an earlier one.
+struct EventSubscription {
+    subscriber: Subscriber,
+    detached: Arc<DetachedSubscriptions>,
 }
 
 impl std::fmt::Debug for Subscription {
@@ -26,12 +36,25 @@ impl std::fmt::Debug for Subscription {
 
 impl Subscription {
     pub(crate) fn new(number: u64, delegates: &Arc<Inbox<ToDelegates>>) -> Self {
-        Self { number, delegates: Some(Arc::downgrade(delegates)) }
+        Self { number, delegates: Some(Arc::downgrade(delegates)), events: AssertUnwindSafe(None) }
+    }
+
+    pub(crate) fn set_subscriber(&mut self, subscriber: Subscriber, detached: Arc<DetachedSubscriptions>) {
+        *self.events = Some(Box::new(EventSubscription { subscriber, detached }));
     }
 
     /// Keeps the registration until the node or the subscriber stops.
+    ///
+    /// This cancels the actor's earlier detached subscription to the same events, if it has one. An actor can therefore
+    /// subscribe in `started`, and still gets each event once after a restart.
     pub fn detach(mut self) {
-        self.delegates = None;
+        let replaced =
+            self.events.take().and_then(|events| events.detached.insert(events.subscriber, self.number));
+        match replaced {
+            // Dropping this guard then cancels the earlier subscription instead.
+            Some(number) => self.number = number,
+            None => self.delegates = None,
+        }
     }
 
     /// Cancels the registration. `backlog` decides what happens to the messages that are queued for the handler.

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 
 use actix::prelude::*;
 use actix_memberlist::node_actor::{
-    BroadcastMessage, ForceLeave, Join, Leave, SendTo, Serve, SetMeta, SetPingPayload, SetTags, Subscribe,
+    BroadcastMessage, ForceLeave, Join, Leave, Ping, SendTo, Serve, SetMeta, SetPingPayload, SetTags,
+    Subscribe,
 };
-use actix_memberlist::{Config, MemberEvent, NodeId, PeerMessage, Replay, SendError};
+use actix_memberlist::{Config, MemberEvent, NodeEvent, NodeId, PeerMessage, Replay, SendError};
 use memberlist_tests::log::Log;
 use memberlist_tests::recorder::record;
-use memberlist_tests::{World, ms, paused, secs};
+use memberlist_tests::{World, addr, ms, paused, secs};
 use serde::{Deserialize, Serialize, Serializer};
 use tokio::time::sleep;
 
@@ -52,6 +53,35 @@ fn subscription_of_do_send_lasts_and_that_of_send_ends_with_its_guard() {
         world.nodes[2].join(&["10.0.0.1"]).await.unwrap();
         sleep(secs(1)).await;
         assert_eq!((detached.borrow().len(), guarded.borrow().len()), (2, 1));
+    });
+}
+
+#[test]
+fn detached_subscription_replaces_only_the_earlier_detached_one_of_its_actor() {
+    paused(async {
+        let mut world = World::new(1, Config::lan());
+        world.start(2).await;
+        let node = &world.nodes[0];
+        let [(repeated, first), (guarded, second)] = [record::<MemberEvent>(), record()];
+        let (node_events, third) = record::<NodeEvent>();
+
+        // An actor does this if it subscribes in `started` and is restarted.
+        for _ in 0..3 {
+            node.addr().do_send(Subscribe { to: first.clone().recipient(), replay: Replay::None });
+            node.subscribe_node(third.clone().recipient()).unwrap().detach();
+        }
+        let subscribe = || node.subscribe(second.clone().recipient(), Replay::None).unwrap();
+        let _kept = subscribe();
+        subscribe().detach();
+        drop(subscribe());
+
+        world.nodes[1].join(&["10.0.0.1"]).await.unwrap();
+        sleep(secs(1)).await;
+        assert_eq!((repeated.borrow().len(), guarded.borrow().len()), (1, 2));
+        assert_eq!(
+            node_events.borrow().iter().filter(|event| matches!(event, NodeEvent::Joined { .. })).count(),
+            1
+        );
     });
 }
 
@@ -111,6 +141,7 @@ fn each_error_that_do_send_drops_is_logged_once_a_minute() {
             node.do_send(SetTags { tags: BTreeMap::from([("key".into(), large())]) });
             node.do_send(SetMeta { meta: large().into() });
             node.do_send(SetPingPayload { payload: large().into() });
+            node.do_send(Ping { name: "absent".into(), addr: addr(8) });
             node.do_send(ForceLeave { name: "nobody".into() });
             node.do_send(SendTo { to: NodeId::new("stranger", 1), message: Note(1) });
             node.do_send(SendTo { to: id(&world, 1), message: Text(large()) });
@@ -118,7 +149,7 @@ fn each_error_that_do_send_drops_is_logged_once_a_minute() {
         }
         sleep(secs(30)).await;
 
-        for request in ["Join", "SetTags", "SetMeta", "SetPingPayload", "ForceLeave"] {
+        for request in ["Join", "SetTags", "SetMeta", "SetPingPayload", "Ping", "ForceLeave"] {
             assert_eq!(log.with(&format!("request={request:?} error=")).len(), 1, "{:?}", log.lines());
         }
         assert_eq!(log.with("stranger").len(), 1);
