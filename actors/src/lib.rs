@@ -187,7 +187,7 @@ pub use memberlist_protocol::membership::{Member, MemberState, NodeId, View};
 pub use memberlist_protocol::util::secrets::without_secrets;
 pub use memberlist_protocol::wire::Wire;
 
-// The root has only the items that most applications need, and these modules group the others. Their names have two
+// The root has only the items that most applications need, and these modules group the rest. Their names have two
 // words, because a name such as `tracing` or `messages` would clash in a program that imports the root with a glob.
 
 /// The encryption keys of a running cluster, and their rotation.

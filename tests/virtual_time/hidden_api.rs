@@ -8,13 +8,15 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 use std::{fmt, io};
 
 use actix::{Actor, Addr, Context, Handler, Message, MessageResult, Recipient};
 use actix_memberlist::{
-    AskError, Broadcast, BroadcastSent, Cluster, ClusterBuilder, Export, FromPeer, JoinError, Joined, Merge,
-    Node, NodeId, Peer, PeerMessage, Request, SendError, Sender, Sent, SetMeta, SetPingPayload, SharedState,
-    Stopped, Subscription, UpdateError, Upload, UserBytes,
+    AskError, Broadcast, BroadcastSent, Cluster, ClusterBuilder, Export, FromPeer, JoinError, Joined,
+    LeaveReport, Merge, Node, NodeId, Peer, PeerMessage, Request, SendError, Sender, Sent, SetMeta,
+    SetPingPayload, ShareError, SharedCell, SharedCounter, SharedMap, SharedSet, SharedState, Stopped,
+    Subscription, UpdateError, Upload, UserBytes,
 };
 use bytes::Bytes;
 use futures_util::stream;
@@ -80,6 +82,17 @@ fn cluster_methods(node: &Cluster) {
     returns::<Result<(), UpdateError>>(node.set_meta(Bytes::new()));
     returns::<Result<Joined, JoinError>>(node.join_seeds(["10.0.0.1"]));
     returns::<Result<Joined, JoinError>>(node.join_seeds(Vec::<String>::new()));
+}
+
+fn shared_values_without_options(node: &Cluster) {
+    returns::<Result<SharedMap<String, u64>, ShareError>>(node.shared_map("map"));
+    returns::<Result<SharedSet<String>, ShareError>>(node.shared_set("set"));
+    returns::<Result<SharedCell<String>, ShareError>>(node.shared_cell("cell"));
+    returns::<Result<SharedCounter, ShareError>>(node.shared_counter("counter"));
+}
+
+fn shutdown_without_drain(node: &Cluster) {
+    returns::<io::Result<LeaveReport>>(node.shutdown_on_signal(Duration::from_secs(5), || async {}));
 }
 
 fn handler_registration(node: &Cluster, handler: Recipient<Query>) {

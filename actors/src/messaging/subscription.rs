@@ -22,7 +22,7 @@ pub struct Subscription {
     events: AssertUnwindSafe<Option<Box<EventSubscription>>>,
 }
 
-/// What a subscription to events needs in order to replace an earlier one.
+/// The data with which a detached subscription to events finds the one that it replaces.
 struct EventSubscription {
     subscriber: Subscriber,
     detached: Arc<DetachedSubscriptions>,

@@ -258,7 +258,7 @@ pub enum NodeEvent {
     /// Peers have declared this node dead, for example after a pause or a partition. The event follows once a peer answers
     /// this node again.
     ///
-    /// Those peers have seen this node's [addresses](crate::Remote::ended) end, although the addresses still work.
+    /// For the peers, this node's [addresses](crate::Remote::ended) have ended, although they still work.
     /// Repeat the subscriptions that gave them out.
     ///
     /// A peer that was cut off itself may drop this node's addresses without causing this event. This node then sees

@@ -38,7 +38,7 @@ impl<A: Child> Mailbox<A> {
     }
 }
 
-/// What an actor consists of while it has no instance.
+/// The state of an actor that has no instance.
 pub(super) struct Vacancy<A: Child> {
     /// The context in which `restarting` has scheduled futures for the next instance.
     scheduled: Option<ContextParts<A>>,

@@ -96,7 +96,7 @@ impl Services {
     /// Keep the handle for as long as you publish, because it holds the sequence numbers of the messages.
     ///
     /// The name has 1 to 255 bytes, without control characters or `*`, because topics have no wildcards. With an invalid
-    /// name, subscribing fails, and publishing reaches nobody and warns once for each message type.
+    /// name, subscribing fails, and publishing has no effect and warns once for each message type.
     pub fn topic<M: PeerMessage + Sync>(&self, name: &str) -> Topic<M> {
         Topic {
             inner: self.inner.clone(),
@@ -219,7 +219,7 @@ impl<M: PeerMessage + Sync> Topic<M> {
         let is_first = lock(&NodeTopics::of(&self.inner).misnamed_kinds).insert(M::KIND);
         if is_first {
             let error = ServicesError::text(&self.name, reason);
-            tracing::warn!(kind = M::KIND, %error, "nobody can subscribe to this topic, so its messages are lost");
+            tracing::warn!(kind = M::KIND, %error, "this topic cannot have subscribers, so its messages are lost");
         }
     }
 
