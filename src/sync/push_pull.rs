@@ -146,6 +146,8 @@ pub fn admit(members: &Members, header: &StateHeader) -> Result<(), Refusal> {
 /// Checks that a join brings together no live members with incompatible versions, because they would have different
 /// member lists. Any other push/pull passes. `pending` has the admitted states that are not merged yet.
 ///
+/// As in HashiCorp's memberlist, a suspect member does not count, so a crash of the last old release blocks no join.
+///
 /// # Errors
 /// Returns [`Refusal::Version`] if a live member in `peer` is incompatible with one in `members` or `pending`.
 pub fn admit_members<'a>(
@@ -161,7 +163,7 @@ pub fn admit_members<'a>(
     own_versions.add(members.local().versions);
     for member in members.members().iter() {
         // A record with the peer's name may be that of its previous release.
-        if member.state.is_present() && member.name() != peer.header.from.name() {
+        if member.state == MemberState::Alive && member.name() != peer.header.from.name() {
             own_versions.add(member.versions);
         }
     }

@@ -188,7 +188,7 @@ impl Unchecked {
 
     fn note_versions(&mut self, member: &Remembered) {
         // A member with invalid versions is never added to the table, so it cannot split the cluster.
-        if self.state.header.join && member.state.is_present() && member.alive.versions.is_sound() {
+        if self.state.header.join && member.state == MemberState::Alive && member.alive.versions.is_sound() {
             self.state.live_versions.add(member.alive.versions);
         }
     }
