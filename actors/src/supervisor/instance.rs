@@ -183,7 +183,8 @@ impl<A: Child> ActorFuture<A> for Feed<A> {
     ) -> Poll<()> {
         // Skip one turn after a wait, or handlers that wait could starve the other futures.
         if mem::take(&mut self.has_waited) {
-            cx.waker().wake_by_ref();
+            // A new future makes actix begin another pass, without yielding to other tasks.
+            ctx.spawn(fut::ready(()));
         } else {
             self.handle_messages(actor, ctx, cx);
         }

@@ -58,6 +58,8 @@ enum Step {
     /// Adds an endless stream that begins after a second, and whose handler waits for each item.
     SlowStream,
     Wait,
+    /// Waits for a future that is already complete.
+    ShortWait,
     SendToSelf,
     SendPanicToSelf,
     CancelOwnHandle,
@@ -112,6 +114,7 @@ impl Probe {
                 _ = ctx.add_stream(stream::once(sleep(secs(1))).flat_map(|()| stream::repeat(Step::Wait)))
             }
             Step::Wait => ctx.wait(sleep(ms(20)).into_actor(self).map(|(), probe, _| probe.note("waited"))),
+            Step::ShortWait => ctx.wait(fut::ready(())),
             Step::SendToSelf => ctx.address().do_send(note("own")),
             Step::SendPanicToSelf => ctx.address().do_send(poison()),
             Step::CancelOwnHandle => _ = ctx.cancel_future(ctx.handle()),
@@ -519,6 +522,18 @@ fn stop_warns_only_if_it_cuts_an_actor_off() {
             assert!(lines.iter().all(|line| line.level == Level::WARN && line.fields.contains("probe")));
         });
     }
+}
+
+#[test]
+fn messages_whose_waits_take_no_time_are_handled_before_a_later_stop() {
+    paused(async {
+        let bench = Bench::started().await;
+        for _ in 0..10 {
+            bench.probe.do_send(Do(vec![Step::ShortWait, Step::Note("farewell")]));
+        }
+        bench.supervisor.stop().await;
+        assert_eq!(bench.script.take_calls().matches("farewell").count(), 10);
+    });
 }
 
 #[test]
