@@ -5,24 +5,27 @@
 //! A default value has the earliest possible timestamp, so it loses on nodes of every version.
 //!
 //! A write to an unknown key is deferred if it is dated more than an hour in the future. A future-dated write
-//! to an existing key is accepted, so that a node whose own clock is behind still receives removals. A node
-//! that has just opened the map also accepts future-dated writes from a synced holder. It does so only if its
-//! own clock agrees with that holder's clock. The lifetime of such an entry or tombstone is extended by the
-//! amount of the skew.
+//! to an existing key is accepted, so that a node whose own clock is behind still receives removals. A pull
+//! also accepts future-dated writes if the clocks of both nodes agree, so the copies converge once a wrong clock is
+//! corrected. The lifetime of such an entry or tombstone is extended by the amount of the skew.
 //!
 //! If a node's clock is set back by more than the TTL, the node lowers its expiry cutoff and pulls the
 //! entries again.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use memberlist_protocol::membership::NodeId;
 
+use super::job::Turn;
 use super::replica::{MAX_CLOCK_SKEW, MIN_CLOCK_TOLERANCE, Replica};
 use super::replication::Replication;
 use super::wire::Profile;
 use crate::runtime::{LogLine, log, logs, now};
 
 const MICROS_PER_SECOND: i128 = 1_000_000;
+
+/// How often an unsynced copy checks whether this node's clock has been set.
+const STEP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The wall clock and the monotonic clock at the same moment.
 #[derive(Clone, Copy)]
@@ -33,7 +36,7 @@ pub(super) struct ClockReading {
 }
 
 impl ClockReading {
-    fn of(replica: &Replica) -> Self {
+    pub(super) fn of(replica: &Replica) -> Self {
         Self { wall: replica.now(), monotonic: now() }
     }
 
@@ -71,6 +74,30 @@ impl ClockSkew {
 }
 
 impl Replication {
+    /// Retries the failed requests if this node's clock was set since the last turn, because a wrong clock may have
+    /// caused the failures.
+    pub(super) fn retry_if_clock_was_set(&self, turn: &mut Turn) {
+        if !self.is_filled() {
+            turn.wake_at(turn.now + STEP_CHECK_INTERVAL);
+        }
+
+        let clock = ClockReading { wall: self.replica.now(), monotonic: turn.now };
+        let step = clock.step_since(self.clock_at_last_turn.replace(clock));
+        if step.abs() <= i128::from(MIN_CLOCK_TOLERANCE) {
+            return;
+        }
+
+        self.search.borrow_mut().job.reset_backoff();
+        for holder in self.holders.borrow_mut().all.values_mut() {
+            holder.confirm_job.reset_backoff();
+            holder.pull_job.reset_backoff();
+        }
+        // A clock that was ahead has let entries expire too early.
+        if step < 0 {
+            self.next_repair.set(turn.now);
+        }
+    }
+
     /// Compares the peer's clock with this node's clock. Returns and logs a difference that exceeds the tolerance.
     /// `sent_at` is the local time at which this node sent its request to the peer.
     ///

@@ -65,6 +65,7 @@ pub(super) struct Replication {
     pub(super) fill: Cell<Fill>,
     /// This node's clock when it last agreed with the clock of a peer.
     pub(super) agreed_clock: Cell<Option<ClockReading>>,
+    pub(super) clock_at_last_turn: Cell<ClockReading>,
     /// The state of the map's file. It is set once the file has been read.
     pub(super) file: OnceCell<FileState>,
     /// Limits the number of peers from which the map's entries are fetched concurrently.
@@ -124,6 +125,7 @@ impl Replication {
             search: RefCell::default(),
             fill: Cell::new(Fill::Incomplete),
             agreed_clock: Cell::new(None),
+            clock_at_last_turn: Cell::new(ClockReading::of(&replica)),
             file: OnceCell::new(),
             pull_permits: Semaphore::new(MAX_PULLS as usize),
             next_repair: Cell::new(after(node.core.config.push_pull_interval)),
@@ -172,6 +174,7 @@ impl Replication {
         self.last_turn.set(Some(turn.now));
 
         self.expire(turn);
+        self.retry_if_clock_was_set(turn);
         self.holders.borrow_mut().follow_view(&self.node.shared, turn);
         self.plan_search(turn);
         if self.is_loaded() {

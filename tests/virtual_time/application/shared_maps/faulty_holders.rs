@@ -10,7 +10,7 @@ use memberlist_protocol::sync::lww_map::{Digest, LwwMap, Page};
 use memberlist_tests::log::Log;
 use memberlist_tests::members::with_cluster;
 use memberlist_tests::wall_clock::WallClock;
-use memberlist_tests::{World, addr, secs, seed};
+use memberlist_tests::{World, addr, ms, secs, seed};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -52,6 +52,38 @@ fn writes_from_a_year_ahead_are_deferred_unless_they_supersede_a_known_write() {
         let late = open_with(&join(&mut world).await, MapOptions::new()).await;
         assert_eq!((late.sync_state(), late.to_vec()), (SyncState::Synced, vec![(1, 11)]));
     });
+}
+
+#[test]
+fn flushes_succeed_once_a_fast_clock_is_corrected_and_peers_get_the_deferred_write() {
+    for options in [MapOptions::new(), ttl(30 * 24 * 3600), ttl(600)] {
+        for (peer_count, step, duration) in
+            [(2, secs(7200), secs(15)), (1, secs(7200), secs(15)), (2, YEAR, secs(200))]
+        {
+            with_cluster(1, Config::lan(), peer_count, async |mut world| {
+                let maps = open_all(&world, options.clone()).await;
+                let (node, clock) = with_clock(&mut world, |_| {}).await;
+                let writer = open_with(&node, options.clone()).await;
+
+                clock.step_forwards(step);
+                writer.insert(1, 1).unwrap();
+                sleep(duration).await;
+                let report = writer.flush(secs(1)).await;
+                assert!(!report.is_complete() && report.confirmed.is_empty(), "{report:?}");
+                assert!(maps.iter().all(|map| map.is_empty()));
+
+                clock.step_backwards(step);
+                sleep(ms(1100)).await;
+                writer.insert(2, 2).unwrap();
+                let report = writer.flush(secs(1)).await;
+                assert!(
+                    report.is_complete() && report.confirmed.len() == peer_count,
+                    "{options:?}: {report:?}"
+                );
+                assert!(maps.iter().all(|map| map.to_vec() == [(1, 1), (2, 2)]), "{options:?}");
+            });
+        }
+    }
 }
 
 #[test]

@@ -42,6 +42,7 @@ mod secrets;
 mod seeds;
 mod setup;
 mod tower;
+mod wrong_clock;
 
 /// Enough time for all nodes to notice a partition, or to merge their copies after it has healed.
 const SETTLE: Duration = Duration::from_secs(120);
