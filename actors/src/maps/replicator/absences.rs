@@ -5,7 +5,8 @@
 //! The last sync must therefore not advance while a holder is absent that may return with its own file.
 //!
 //! A holder that has left or failed counts as absent until it returns or `dead_retention` has passed. The
-//! last sync also does not advance while this node is isolated.
+//! last sync also does not advance while this node is isolated. A node that has just started does not know the absent
+//! holders, so it assumes that there is one until it is in sync with some holder.
 
 use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::membership::{MemberState, Name, View};
@@ -17,12 +18,13 @@ use super::holders::Holders;
 const MAX_TRACKED: usize = 1024;
 
 /// The holders that this node has been in sync with. Times are microseconds since 1970.
-#[derive(Default)]
 pub(super) struct Absences {
     /// The holders by name, because a holder that restarts with its file usually keeps its name.
     contacts: SortedMap<Name, Contact>,
     /// The last sync of the restored file, if that file had later writes.
     last_sync_before_restart: Option<u64>,
+    /// The last sync when the map was opened, until some holder has all writes.
+    alone_since: Option<u64>,
 }
 
 /// The last contact with one holder.
@@ -35,14 +37,20 @@ struct Contact {
 }
 
 impl Absences {
-    pub(super) fn after_restart(last_sync_before_restart: Option<u64>) -> Self {
-        Self { contacts: SortedMap::new(), last_sync_before_restart }
+    /// `has_later_writes` is true if the file has writes from after its `last_sync`, which peers may have missed.
+    pub(super) fn after_restart(last_sync: u64, has_later_writes: bool) -> Self {
+        Self {
+            contacts: SortedMap::new(),
+            last_sync_before_restart: has_later_writes.then_some(last_sync),
+            alone_since: Some(last_sync),
+        }
     }
 
     /// Returns the time since which some holder has missed writes, or `None` if no holder is absent.
     pub(super) fn earliest(&self) -> Option<u64> {
         let absent = self.contacts.values().filter(|contact| contact.is_absent);
-        absent.map(|contact| contact.last_sync).chain(self.last_sync_before_restart).min()
+        let last_syncs = absent.map(|contact| contact.last_sync);
+        last_syncs.chain(self.last_sync_before_restart).chain(self.alone_since).min()
     }
 
     /// Records which holders are in sync at `now`. `log_end` is the end of this node's write log.
@@ -71,6 +79,9 @@ impl Absences {
             // Broadcasts are not confirmed, so they are assumed to arrive.
             let gets_broadcasts = holder.is_legacy || holders.are_many();
             let has_all_writes = holder.confirmed >= log_end || gets_broadcasts;
+            if has_all_writes {
+                self.alone_since = None;
+            }
 
             // The last sync excludes the current microsecond, in which another write may follow.
             let in_sync = Contact { last_sync: now.saturating_sub(1), is_absent: false, is_dead: false };
@@ -105,8 +116,7 @@ impl Absences {
 
     fn forget_absences_before(&mut self, cutoff: u64) {
         self.contacts.retain(|_, contact| !contact.is_absent || contact.last_sync >= cutoff);
-        if self.last_sync_before_restart.is_some_and(|last_sync| last_sync < cutoff) {
-            self.last_sync_before_restart = None;
-        }
+        self.last_sync_before_restart.take_if(|last_sync| *last_sync < cutoff);
+        self.alone_since.take_if(|last_sync| *last_sync < cutoff);
     }
 }

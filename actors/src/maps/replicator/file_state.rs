@@ -82,8 +82,7 @@ impl FileState {
     /// after `last_sync`.
     pub(super) fn new(store: MapStore, last_sync: u64, has_later_writes: bool, has_journal: bool) -> Self {
         let journal_len = if has_journal { UNKNOWN_JOURNAL_LEN } else { 0 };
-        // Peers may have missed the later writes, so they count as absent since the last sync.
-        let absences = Absences::after_restart(has_later_writes.then_some(last_sync));
+        let absences = Absences::after_restart(last_sync, has_later_writes);
 
         Self {
             store,

@@ -48,8 +48,8 @@ impl Replication {
             .map_err(|error| file_error(&store, format!("cannot read it: {error}")))?;
         let Loaded { file, replay } = decoded.map_err(|error| unusable_file(&store, &error.to_string()))?;
 
-        // Without a file, the copy has no writes that peers could have missed.
-        let mut last_sync = self.replica.created;
+        // Without a file, the copy has no writes that peers could have missed. One can follow in the same microsecond.
+        let mut last_sync = self.replica.created.saturating_sub(1);
         let mut has_later_writes = false;
         if let Some(file) = file {
             last_sync = file.last_sync;

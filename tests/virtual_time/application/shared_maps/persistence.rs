@@ -366,3 +366,31 @@ mod real_time {
         });
     }
 }
+
+#[test]
+fn write_of_a_lone_replica_is_kept_when_it_returns_to_a_peer_that_never_had_the_write() {
+    for has_file in [true, false] {
+        paused(async {
+            let (world, disks) = (new_world(), [MemoryStore::new(), MemoryStore::new()]);
+            let first_disk = if has_file { disks[0].clone() } else { MemoryStore::new() };
+            let (a, on_a) = start(&world, 0, &[], in_file(&first_disk)).await;
+            let (b, _on_b) = start(&world, 1, &[0], in_file(&disks[1])).await;
+            on_a.insert(1, 1).unwrap();
+            // Both files record a sync after the write.
+            sleep(secs(RETENTION / 4)).await;
+            tokio::join!(a.shutdown(), b.shutdown());
+
+            let (a, on_a) = start(&world, 0, &[], in_file(&disks[0])).await;
+            on_a.insert(2, 2).unwrap();
+            sleep(secs(RETENTION / 4)).await;
+            a.leave(secs(5)).await.unwrap();
+            a.shutdown().await;
+
+            let (_b, on_b) = start(&world, 1, &[], in_file(&disks[1])).await;
+            sleep(secs(2 * RETENTION)).await;
+            let (_a, on_a) = start(&world, 0, &[1], in_file(&disks[0])).await;
+            sleep(secs(60)).await;
+            assert_eq!([on_a.to_vec(), on_b.to_vec()], [[(1, 1), (2, 2)]; 2], "with a file: {has_file}");
+        });
+    }
+}
