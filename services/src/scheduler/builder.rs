@@ -177,11 +177,13 @@ impl<S> ScheduleBuilder<S> {
     /// is 10. Crashes have a [lower limit](Self::crash_retries) as well.
     ///
     /// The first retry is delayed by one second, or by a tenth of the schedule's period if that is shorter.
-    /// The delay then doubles with each retry, up to five minutes. Retries end when the next occurrence is
-    /// due. After two consecutive failures on one replica, another replica takes over the job.
+    /// The delay then doubles with each retry, up to five minutes, so ten retries last about 14 minutes.
     ///
-    /// The first replica does not compete for the job again until that occurrence is completed or skipped. A
-    /// retry that is still running when the next occurrence is due is cancelled.
+    /// Retries end when the next occurrence is due, and one that is still running is then cancelled. Those of a
+    /// [catch-up](Self::catch_up) run end one period after its first attempt instead.
+    ///
+    /// After two consecutive failures on one replica, another replica takes over the job. The first replica does not
+    /// compete for the job again until that occurrence is completed or skipped.
     pub fn retries(mut self, retries: u32) -> Self {
         self.settings.policy.retries = retries;
         self

@@ -94,6 +94,12 @@ impl History {
         Some(last.started.saturating_add(last.duration))
     }
 
+    /// Returns the start and the duration of each listed run for an occurrence, oldest first.
+    pub(super) fn attempts(&self, occurrence: Millis) -> impl Iterator<Item = (Millis, Millis)> {
+        let runs = self.entries().iter().filter(move |entry| entry.occurrence == Some(occurrence));
+        runs.map(|entry| (entry.started, entry.duration))
+    }
+
     /// Returns when the latest successful manual run started.
     pub(super) fn manual_success(&self) -> Option<Millis> {
         let mut entries = self.entries().iter();

@@ -245,13 +245,14 @@ fn retry_or_skip(record: &Record, latest: Occurrence, next: Millis, policy: Poli
     // The limits apply only after a failure. A deploy must not lose an occurrence, even if that delays the next one.
     let has_failed = latest.failures > 0;
     let retry_at = if has_failed { backoff_end(latest, next, now) } else { occurrence };
+    let retries_end = retries_end(record, latest, next, times);
     let crashes = record.crashes.filter(|crashes| crashes.occurrence == occurrence);
     if has_failed {
         if crashes.is_some_and(|crashes| crashes.runs > policy.crash_retries) {
             return Step::Skip(Skip::single(occurrence, SkipReason::Crashes));
         }
-        let is_next_due_first = next <= retry_at.max(now);
-        if latest.failures > policy.retries || is_next_due_first {
+        let is_out_of_time = retries_end <= retry_at.max(now);
+        if latest.failures > policy.retries || is_out_of_time {
             return Step::Skip(Skip::single(occurrence, SkipReason::Failures));
         }
     }
@@ -267,7 +268,32 @@ fn retry_or_skip(record: &Record, latest: Occurrence, next: Millis, policy: Poli
 
     // Unlike in `is_too_old_after_downtime`, the backoff counts towards the downtime here.
     let spans_downtime = latest.spans_downtime || times.is_downtime(latest.ended);
-    Step::Run(Attempt { occurrence, deadline: has_failed.then_some(next), spans_downtime })
+    Step::Run(Attempt { occurrence, deadline: has_failed.then_some(retries_end), spans_downtime })
+}
+
+/// Returns the time at which the retries of the occurrence `latest` end. That is `next`, the occurrence after it. For a
+/// catch-up run, which has missed a part of that period, the period begins with the first attempt.
+fn retries_end(record: &Record, latest: Occurrence, next: Millis, times: Times) -> Millis {
+    let period = next - latest.time;
+    let Some(began) = first_attempt(record, latest, period) else { return next };
+
+    let times_at_first_attempt = Times { now: began, scheduled: times.scheduled.min(began), ..times };
+    let is_catch_up = began >= next || times_at_first_attempt.is_downtime(latest.time);
+    if is_catch_up { began.saturating_add(period) } else { next }
+}
+
+/// Returns when the first attempt for the occurrence `latest` began, or `None` if the history has no attempt.
+fn first_attempt(record: &Record, latest: Occurrence, period: Millis) -> Option<Millis> {
+    let (oldest_start, duration) = record.runs.attempts(latest.time).next()?;
+    let listed = record.runs.attempts(latest.time).count() as u32;
+    let unlisted = latest.attempts.saturating_sub(listed);
+
+    // The history has only the last runs. Each earlier attempt is assumed to have taken as long as the oldest of them.
+    let growing = unlisted.min(Millis::BITS);
+    let growing_backoffs: Millis = (1..=growing).map(|failures| backoff(failures, period)).sum();
+    let backoffs = growing_backoffs + Millis::from(unlisted - growing) * MAX_BACKOFF;
+    let durations = duration.saturating_mul(unlisted.into());
+    Some(oldest_start.saturating_sub(backoffs).saturating_sub(durations))
 }
 
 /// Returns whether downtime has delayed the unfinished occurrence `latest`, which is now too old to be caught up.
@@ -411,6 +437,26 @@ mod tests {
         assert_eq!(step(&record, 15_000, 70_000), run(10_000));
         assert_eq!(step(&record, 15_001, 35_000), skip(2, 20_000));
         assert_eq!(step(&record, 0, 70_001), skip(6, 60_000));
+    }
+
+    #[test]
+    fn retry_of_a_catch_up_run_gets_a_whole_period_and_any_other_retry_ends_at_the_next_occurrence() {
+        let deadline = |scheduled, began| {
+            let mut record = Record::new(String::new(), 0);
+            record.start(10_000, false);
+            record.runs.start("a", Some(10_000), began);
+            record.end(RunOutcome::Failed, began, 0);
+            match step(&record, scheduled, began + SECOND) {
+                Step::Run(attempt) => attempt.deadline,
+                _ => None,
+            }
+        };
+        assert_eq!(deadline(0, 10_000), Some(20_000));
+        assert_eq!(
+            [15_000, 15_001].map(|scheduled| deadline(scheduled, 16_000)),
+            [Some(20_000), Some(26_000)]
+        );
+        assert_eq!([19_999, 20_000].map(|began| deadline(0, began)), [None, Some(30_000)]);
     }
 
     #[test]
