@@ -94,6 +94,7 @@ impl PostgresLeaseStore {
     /// - If a string sets the host twice, as in `postgres://localhost/shop?host=/cloudsql/x`, the lease store
     ///   tries both hosts in order, and logs a warning. libpq uses only the last one.
     /// - A string without a host is an error if `PGHOST`, `PGHOSTADDR`, `PGPORT` or `PGSERVICE` is set.
+    /// - `PGSSLMODE` is ignored. If it asks for TLS and the string has no `sslmode`, a warning is logged.
     /// - `verify-full` without a root file uses the system's roots instead of failing.
     /// - A missing `sslrootcert` file is an error in every mode except `disable`.
     /// - A client certificate in `~/.postgresql` is used only if the string names it.
@@ -313,6 +314,17 @@ fn read_options(connection_string: &str) -> io::Result<Options> {
         tracing::warn!(
             "the PostgreSQL connection string sets the host twice; the lease store tries the first host \
              first, but libpq and psql use only the last one; remove one of the hosts"
+        );
+    }
+
+    // This is only a warning too. A release that followed the variable could fail to connect where its predecessor did.
+    if !options.has_sslmode
+        && let Ok(mode) = std::env::var("PGSSLMODE")
+        && ["require", "verify-ca", "verify-full"].contains(&mode.as_str())
+    {
+        tracing::warn!(
+            mode,
+            "the PostgreSQL lease store ignores PGSSLMODE; add `sslmode` to the connection string"
         );
     }
     Ok(options)

@@ -47,6 +47,7 @@ pub(super) struct Options {
     pub(super) has_default_host: bool,
     /// Whether the string sets `host` or `hostaddr` twice. libpq would use only the last value.
     pub(super) repeats_host: bool,
+    pub(super) has_sslmode: bool,
 }
 
 pub(super) struct Server {
@@ -76,8 +77,8 @@ impl Options {
             servers.push(Server { host: default_host(), address: None, port });
         }
 
-        let Parsed { connect_timeout, tls, repeats_host, .. } = parsed;
-        Ok(Self { config, servers, connect_timeout, tls, has_default_host, repeats_host })
+        let Parsed { connect_timeout, tls, repeats_host, has_sslmode, .. } = parsed;
+        Ok(Self { config, servers, connect_timeout, tls, has_default_host, repeats_host, has_sslmode })
     }
 }
 
@@ -120,6 +121,7 @@ struct Parsed {
     fallback_application_name: Option<String>,
     connect_timeout: Option<Duration>,
     tls: TlsOptions,
+    has_sslmode: bool,
 }
 
 impl Parsed {
@@ -137,7 +139,10 @@ impl Parsed {
             "password" => self.password = Some(value.bytes.to_vec()),
             "fallback_application_name" => self.fallback_application_name = Some(value.text()?.into()),
 
-            "sslmode" => self.tls.mode = Some(value.tls_mode()?),
+            "sslmode" => {
+                self.tls.mode = Some(value.tls_mode()?);
+                self.has_sslmode = true;
+            }
             "ssl" => {
                 value.require_one_of(&["true"], "true; use `sslmode` for other modes")?;
                 // This option must not weaken a mode that verifies the server.

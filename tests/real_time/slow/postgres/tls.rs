@@ -5,6 +5,7 @@ use std::process::Command;
 
 use actix_memberlist_services::{LeaseStore, PostgresLeaseStore};
 use memberlist_tests::certificates::Authority;
+use memberlist_tests::log::Log;
 use rcgen::{DnType, ExtendedKeyUsagePurpose};
 
 use self::Outcome::{Encrypted, Plaintext, Refused};
@@ -252,4 +253,32 @@ async fn system_roots_and_the_default_root_file_are_used() {
     check("sslmode=verify-full", "other.crt", connected);
     server.write(".postgresql/root.crt", &Authority::new().pem());
     check("sslmode=require", "ca.crt", refused);
+}
+
+/// The test runs itself as a child process, which can have its own environment.
+#[test]
+fn ignored_pgsslmode_causes_one_warning_if_it_asks_for_tls() {
+    if let Ok(text) = std::env::var("CHILD_CONNECTION_STRING") {
+        Log::during(|log| {
+            PostgresLeaseStore::new(&text).unwrap();
+            println!("warnings: {}", log.with("PGSSLMODE").len());
+        });
+        return;
+    }
+
+    for (variable, options, warnings) in [
+        ("verify-full", "", 1),
+        ("verify-ca", "", 1),
+        ("require", "", 1),
+        ("verify-full", "ssl=true", 1),
+        ("verify-full", "sslmode=disable", 0),
+        ("prefer", "", 0),
+        ("", "", 0),
+    ] {
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        child.args(["--nocapture", "ignored_pgsslmode_causes_one_warning_if_it_asks_for_tls"]);
+        child.env("CHILD_CONNECTION_STRING", format!("host=127.0.0.1 {options}")).env("PGSSLMODE", variable);
+        let output = String::from_utf8(child.output().unwrap().stdout).unwrap();
+        assert!(output.contains(&format!("warnings: {warnings}")), "{variable} with {options:?}: {output}");
+    }
 }
