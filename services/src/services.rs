@@ -95,8 +95,8 @@ impl Services {
 
     /// Finds an actor that is registered under `name` and handles messages of type `M`.
     ///
-    /// If several actors match, successive calls return them in round-robin order. Only the best replicas take
-    /// part: eligible replicas come first, then drained or starting replicas, then stopping replicas, and
+    /// If several actors match, successive calls for this name return them in round-robin order. Only the best
+    /// replicas take part: eligible replicas come first, then drained or starting replicas, then stopping replicas, and
     /// [unreachable](Entry::is_unreachable) replicas last.
     ///
     /// The actors on an unreachable node keep their registered names. If the node recovers before it is

@@ -101,6 +101,8 @@ pub struct Entry {
     pub(crate) ended: OnceLock<Ended>,
     /// The number of requests in flight from this node to the actor.
     pub(crate) in_flight: AtomicU32,
+    /// The number of round-robin lookups of this name and KIND. Only the first of their entries counts them.
+    pub(crate) lookups: AtomicU32,
     /// Whether the entry's node is unreachable. All entries of a node share this flag.
     pub(crate) unreachable: Arc<AtomicBool>,
 }
@@ -113,6 +115,7 @@ impl Entry {
             number,
             ended: OnceLock::new(),
             in_flight: AtomicU32::new(0),
+            lookups: AtomicU32::new(0),
             unreachable: Arc::default(),
         }
     }

@@ -9,8 +9,8 @@ use super::entry::Entry;
 /// The error returned by a lookup when no actor is registered for the name and message type.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotFound {
-    /// Nothing is registered under the name.
-    #[error("nothing is registered as {0:?}")]
+    /// No actor is registered under the name. That is also the case while a singleton moves to another node.
+    #[error("nothing is registered as {0:?}: the name has no holder")]
     Name(String),
     /// The actors registered under the name handle other message types.
     #[error("{name:?} handles {others}, not {kind:?}")]

@@ -6,7 +6,7 @@
 //! A *claim* is a registration that owns its name exclusively. If two nodes claim the same name, the lower priority
 //! number wins; see [`claims`](super::claims).
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -39,8 +39,6 @@ pub(crate) struct Inner {
     types: Mutex<SortedMap<&'static str, MessageType>>,
     /// Whether this node has ever registered an actor that `find` can choose.
     pub(crate) has_registered_actor: AtomicBool,
-    /// The number of lookups so far that have chosen an actor in round-robin order.
-    pub(crate) round_robin_turn: AtomicUsize,
     stopped_actors: StoppedActors,
     /// Whether this node may have missed registry changes while it had no contact with its peers.
     pub(crate) is_behind: AtomicBool,
@@ -58,7 +56,6 @@ impl Inner {
             is_complete: watch::Sender::new(false),
             types: Mutex::default(),
             has_registered_actor: AtomicBool::new(false),
-            round_robin_turn: AtomicUsize::new(0),
             stopped_actors: StoppedActors::default(),
             is_behind: AtomicBool::new(false),
             extensions,

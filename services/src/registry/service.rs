@@ -8,13 +8,16 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use actix_memberlist::internal::{self, UnseenFailures};
-use actix_memberlist::{AskError, Peer, PeerMessage, SendError, Sent};
+use actix_memberlist::{AskError, NodeId, Peer, PeerMessage, SendError, Sent};
 
 use super::availability::{self, Availability};
-use super::entry::{Ended, Entry};
+use super::entry::{Ended, Entry, LIBRARY_KINDS, STANDBY};
 use super::error::NotFound;
 use super::inner::Inner;
 use super::state::State;
+
+/// 2^64 divided by the golden ratio. The high bits of a product with this number are well mixed.
+const FIBONACCI_MULTIPLIER: u64 = 0x9E37_79B9_7F4A_7C15;
 
 /// The load-balancing strategy that [`Services::find_by`](crate::Services::find_by) uses when several actors
 /// share a name.
@@ -104,15 +107,16 @@ impl<M: PeerMessage> Service<M> {
         let best_rank = state.actors(name, M::KIND).map(rank).min();
         let candidates = || state.actors(name, M::KIND).filter(|entry| Some(rank(entry)) == best_rank);
 
+        let turn = || state.actors(name, M::KIND).next().map_or(0, |first| next_turn(first, &state.id));
         let chosen = match choice {
-            Choice::Any => round_robin(inner, candidates),
+            Choice::Any => round_robin(turn(), candidates),
             Choice::Nearest => candidates().min_by_key(|entry| inner.distance(&state, &entry.node)),
             Choice::LeastLoaded => {
                 let min_load = candidates().map(|entry| entry.in_flight.load(Relaxed)).min();
                 let least_loaded =
                     || candidates().filter(|entry| Some(entry.in_flight.load(Relaxed)) == min_load);
                 // Other threads change the loads, so no candidate may have the minimum load any more.
-                round_robin(inner, least_loaded).or_else(|| candidates().next())
+                round_robin(turn(), least_loaded).or_else(|| candidates().next())
             }
         };
 
@@ -216,18 +220,27 @@ impl<M: PeerMessage> Service<M> {
     }
 }
 
-/// Selects one of the items that `candidates` returns. Each call on a node moves on by one position.
-fn round_robin<I: Iterator>(inner: &Inner, candidates: impl Fn() -> I) -> Option<I::Item> {
+/// Advances the turn of a name and KIND, whose `first` entry stores it.
+fn next_turn(first: &Entry, local_id: &NodeId) -> usize {
+    // Each name and node starts elsewhere, so that rarely used names do not all choose their first actor.
+    let start = (first.number ^ local_id.run()).wrapping_mul(FIBONACCI_MULTIPLIER) >> 48;
+    let lookups = first.lookups.fetch_add(1, Relaxed);
+    lookups.wrapping_add(start as u32) as usize
+}
+
+fn round_robin<I: Iterator>(turn: usize, candidates: impl Fn() -> I) -> Option<I::Item> {
     let count = candidates().count();
-    let turn = inner.round_robin_turn.fetch_add(1, Relaxed);
     candidates().nth(turn % count.max(1))
 }
 
 /// Returns the error for a failed lookup, with the KINDs that are registered under the name instead.
 fn not_found<M: PeerMessage>(state: &State, name: &str) -> NotFound {
-    let entries = state.registry.all_of_name(name);
-    let mut kinds: Vec<_> = entries.map(|entry| format!("{:?}", entry.kind())).collect();
-    if kinds.is_empty() {
+    let entries = || state.registry.all_of_name(name);
+    let has_standby = entries().any(|entry| entry.kind() == STANDBY && entry.label() == M::KIND);
+
+    let of_application = entries().filter(|entry| !LIBRARY_KINDS.contains(&entry.kind()));
+    let mut kinds: Vec<_> = of_application.map(|entry| format!("{:?}", entry.kind())).collect();
+    if has_standby || kinds.is_empty() {
         return NotFound::Name(name.to_owned());
     }
 

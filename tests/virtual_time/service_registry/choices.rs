@@ -104,3 +104,57 @@ fn watcher_calls_the_actor_of_an_entry() {
         }
     });
 }
+
+#[derive(actix::Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "()")]
+struct Resize;
+
+/// Returns the replica that a lookup chooses.
+fn replica_for<M: PeerMessage>(services: &Services, name: &str, choice: Choice) -> String {
+    services.find_by::<M>(name, choice).unwrap().entry().node().name().to_owned()
+}
+
+fn register_on_all<M: PeerMessage<Result = ()>>(cluster: &TestCluster, name: &str) {
+    for replica in cluster.replicas() {
+        replica.app::<Services>().register(name, handler_fn(async |_: M| {})).unwrap().detach();
+    }
+}
+
+#[test]
+fn each_name_and_kind_has_its_own_turn() {
+    with_replicas(async |cluster| {
+        register_on_all::<Resize>(cluster, "images");
+        register_on_all::<Resize>(cluster, "videos");
+        register_on_all::<Unhandled>(cluster, "images");
+        register_on_all::<Unhandled>(cluster, "videos");
+        sleep(secs(1)).await;
+
+        let services: Services = cluster.app(0);
+        for choice in [Choice::Any, Choice::LeastLoaded] {
+            let mut pools: [BTreeSet<String>; 4] = Default::default();
+            for _ in 0..4 {
+                pools[0].insert(replica_for::<Resize>(&services, "images", choice));
+                pools[1].insert(replica_for::<Resize>(&services, "videos", choice));
+                pools[2].insert(replica_for::<Unhandled>(&services, "images", choice));
+                pools[3].insert(replica_for::<Unhandled>(&services, "videos", choice));
+            }
+            assert_eq!(pools.map(|pool| pool.len()), [4; 4], "{choice:?}");
+        }
+    });
+}
+
+#[test]
+fn first_lookups_of_many_names_choose_different_replicas() {
+    with_replicas(async |cluster| {
+        let names: Vec<_> = (0..40).map(|number| format!("tenant/{number}")).collect();
+        for name in &names {
+            register_on_all::<Resize>(cluster, name);
+        }
+        sleep(secs(1)).await;
+
+        let services: Services = cluster.app(0);
+        let chosen: BTreeSet<_> =
+            names.iter().map(|name| replica_for::<Resize>(&services, name, Choice::Any)).collect();
+        assert_eq!(chosen.len(), 4);
+    });
+}
