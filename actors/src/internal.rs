@@ -45,7 +45,7 @@ pub use crate::cluster::shutdown::requested::{RequestedShutdown, request_shutdow
 pub use crate::joining::decision::{Basis, Decision};
 pub use crate::joining::health::{JoinHealth, OddSide, START_PERIOD};
 pub use crate::maps::handles::LocalCopy;
-pub use crate::messaging::handlers::{Batch, Call, CallReply, FlowGate};
+pub use crate::messaging::handlers::{Batch, Call, CallReply, ClosingHandler, FlowGate};
 pub use crate::messaging::message_bytes::{MessageBytes, encode_message};
 pub use crate::messaging::outcome::UnseenFailures;
 pub use crate::messaging::peer::send_wait;
@@ -248,6 +248,13 @@ pub fn respond_in_place<M: PeerMessage>(
 /// Removes a handler, and fails its unfinished messages. The handler skips those that it has not started.
 pub fn cancel_handler(mut subscription: Subscription) {
     subscription.end(Backlog::Discard);
+}
+
+/// Removes a typed handler. The result shows when the handler has finished the messages that the node has accepted.
+pub fn close_handler(mut subscription: Subscription) -> ClosingHandler {
+    let closing = ClosingHandler::default();
+    subscription.end(Backlog::DeliverAndReport(closing.clone()));
+    closing
 }
 
 // Failed messages and type mismatches.

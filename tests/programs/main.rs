@@ -21,6 +21,8 @@ mod replica;
 mod scheduled_job;
 #[cfg(not(feature = "before_0_1_3"))]
 mod shop;
+#[cfg(not(feature = "before_0_1_6"))]
+mod singleton;
 #[cfg(not(feature = "released"))]
 mod talker;
 #[cfg(not(feature = "before_0_1_4"))]
@@ -41,6 +43,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         "scheduled_job" => scheduled_job::main(),
         #[cfg(not(feature = "before_0_1_3"))]
         "shop" => shop::main(),
+        #[cfg(not(feature = "before_0_1_6"))]
+        "singleton" => singleton::main(),
         #[cfg(not(feature = "released"))]
         "talker" => talker::main(),
         #[cfg(not(feature = "before_0_1_4"))]

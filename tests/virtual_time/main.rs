@@ -50,6 +50,8 @@ mod service_registry;
 #[cfg(feature = "full")]
 mod silent_mistakes;
 #[cfg(feature = "full")]
+mod singletons;
+#[cfg(feature = "full")]
 mod starts;
 #[cfg(feature = "full")]
 mod state_faults;

@@ -199,7 +199,8 @@ pub enum Ended {
     NodeDead,
     /// The actor's node left the cluster.
     NodeLeft,
-    /// Another actor claimed the same name and won. The state of the replaced actor may be stale.
+    /// Another actor claimed the same name and won, or the holder [gave way](crate::Services::stand_by) to another
+    /// replica. The state of the replaced actor may be stale.
     Replaced,
     /// The local node stopped, so it cannot tell what happened to the registration.
     Unknown,

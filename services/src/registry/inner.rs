@@ -10,7 +10,9 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant, SystemTime};
 
-use actix_memberlist::internal::{SortedMap, cancel_handler, ignore_poison, lock};
+use actix_memberlist::internal::{
+    ClosingHandler, SortedMap, cancel_handler, close_handler, ignore_poison, lock,
+};
 use actix_memberlist::{Cluster, MessageType, NodeId, PeerMessage, WeakCluster};
 use tokio::sync::{Notify, watch};
 
@@ -161,6 +163,14 @@ impl Inner {
         let mut removed = state.change_local(Change::Down(number));
         removed.push(actor);
         self.finish_change(state, removed);
+    }
+
+    /// Makes a local actor refuse further messages. Its entry stays, and is returned too.
+    pub(crate) fn close_handler(&self, number: u64) -> Option<(Arc<Entry>, ClosingHandler)> {
+        let mut state = self.write();
+        let entry = state.registry.get(&state.id, number)?.clone();
+        let handler = state.local_actors.get_mut(&number)?.handler.take()?;
+        Some((entry, close_handler(handler)))
     }
 
     /// Demotes the local claims that were made after `since`. From that time on, this node was on the

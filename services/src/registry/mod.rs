@@ -14,6 +14,7 @@ pub(crate) mod exchange;
 pub(crate) mod extension;
 pub(crate) mod inner;
 pub(crate) mod registration;
+pub(crate) mod registration_state;
 pub(crate) mod relay;
 pub(crate) mod replica;
 pub(crate) mod service;

@@ -14,8 +14,9 @@ use super::claims::ClaimKey;
 use super::entry::{Ended, Entry, MAX_NAME, Record, Role, check_name};
 use super::error::ServicesError;
 use super::inner::Inner;
+use super::registration_state::RegistrationState;
 use super::replica::Change;
-use super::state::{IsConnected, LocalActor, LocalClaim, RegistrationState, ServeClaim, State};
+use super::state::{IsConnected, LocalActor, LocalClaim, ServeClaim, State};
 
 /// A guard that keeps an actor registered. Dropping it ends the registration, unless it is
 /// [detached](Registration::detach). The actor still receives the messages that the node has accepted for it. Only an
@@ -33,7 +34,7 @@ pub struct Registration {
     pub(crate) services: Option<Arc<Inner>>,
     /// The entry that was created at registration. The registry may since have replaced it.
     pub(crate) entry: Arc<Entry>,
-    state: Arc<RegistrationState>,
+    pub(crate) state: Arc<RegistrationState>,
 }
 
 impl fmt::Debug for Registration {
@@ -135,9 +136,11 @@ impl Registration {
     }
 
     /// Waits until the registration ends, and returns the reason. [`Ended::Replaced`] means that another
-    /// actor's claim to the name has won.
+    /// actor gets the name.
+    ///
+    /// While you await this future, a claim from [`stand_by`](crate::Services::stand_by) can move to a better replica.
     pub fn ended(&self) -> impl Future<Output = Ended> + Send + use<> {
-        self.state.ended()
+        self.state.clone().report_end()
     }
 }
 

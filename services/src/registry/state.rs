@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 use actix_memberlist::internal::{cancel_handler, drop_in_background, now};
@@ -16,41 +15,9 @@ use tokio::sync::{Notify, oneshot, watch};
 use super::claims::{ClaimKey, EndedClaim, EndedClaims, Reachability, key_of};
 use super::entry::{Ended, Entry, HOST, OFFER, Pattern, Role, STANDBY};
 use super::extension::Extensions;
+use super::registration_state::RegistrationState;
 use super::replica::{Change, Event, Registry, Transition};
 use super::watch::{ServiceEvent, Watchers};
-
-/// The state that a [`Registration`](crate::Registration) and the registry share.
-#[derive(Debug)]
-pub(crate) struct RegistrationState {
-    /// The actor's registration number. It changes if the node detects that it was partitioned and registers
-    /// the actor's claim again.
-    pub(crate) number: AtomicU64,
-    ended: watch::Sender<Option<Ended>>,
-}
-
-impl RegistrationState {
-    /// Records why the registration ended. Only the first call has an effect.
-    pub(crate) fn end(&self, reason: Ended) {
-        self.ended.send_if_modified(|ended| {
-            let is_first_call = ended.is_none();
-            if is_first_call {
-                *ended = Some(reason);
-            }
-            is_first_call
-        });
-    }
-
-    /// Waits until the registration ends, and returns the reason.
-    pub(crate) fn ended(&self) -> impl Future<Output = Ended> + Send + use<> {
-        let mut receiver = self.ended.subscribe();
-        async move {
-            match receiver.wait_for(Option::is_some).await {
-                Ok(reason) => reason.unwrap_or(Ended::Unknown),
-                Err(_) => Ended::Unknown,
-            }
-        }
-    }
-}
 
 /// A registered local actor.
 pub(crate) struct LocalActor {
@@ -69,10 +36,9 @@ pub(crate) struct LocalActor {
 
 impl LocalActor {
     pub(crate) fn new(is_connected: Arc<IsConnected>) -> Self {
-        let registration = RegistrationState { number: AtomicU64::new(0), ended: watch::Sender::new(None) };
         Self {
             registered_at: now(),
-            registration: Arc::new(registration),
+            registration: Arc::default(),
             is_connected,
             handler: None,
             on_end: None,
@@ -91,11 +57,8 @@ impl Drop for LocalActor {
         // This has no effect if a reason has been recorded already.
         self.registration.end(Ended::Unknown);
 
-        // An actor that has lost its claim must not handle its queued messages while its successor runs.
-        let has_lost_claim =
-            matches!(*self.registration.ended.borrow(), Some(Ended::Replaced | Ended::NoMajority));
         match self.handler.take() {
-            Some(handler) if has_lost_claim => cancel_handler(handler),
+            Some(handler) if self.registration.has_lost_claim() => cancel_handler(handler),
             // Dropping the handler still delivers the queued messages.
             handler => drop(handler),
         }

@@ -8,6 +8,7 @@ use actix_memberlist::internal::Eligibility;
 
 use crate::eligibility::{self, Standing};
 use crate::keyed::{self, Fenced, FencingToken, OnLeave};
+use crate::registry::entry::SINGLETON;
 use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
 use crate::registry::state::State;
@@ -33,7 +34,7 @@ impl Mode {
     /// Returns the other nodes that run the job `name`, or wait to run it.
     pub(super) fn competitors(&self, state: &State, name: &str) -> Vec<NodeId> {
         match self {
-            Self::Claim(_) => standby::competitors(state, name),
+            Self::Claim(_) => standby::competitors(state, name, SINGLETON),
             Self::Lease(_) => keyed::FencedCandidate::competitors(state, name),
         }
     }

@@ -154,7 +154,7 @@ impl Services {
 
     fn replicas_of(&self, job: &str) -> Replicas {
         let state = self.inner.read();
-        let mut peers = standby::competitors(&state, job);
+        let mut peers = standby::competitors(&state, job, SINGLETON);
         peers.extend(FencedCandidate::competitors(&state, job));
         let claim_holder = state.registry.claim(job, SINGLETON).map(|claim| claim.node.clone());
         Replicas { claim_holder, peers }

@@ -11,9 +11,9 @@ impl Services {
     /// Registers an actor as a cluster singleton: the only actor with this name for messages of type `M`.
     ///
     /// To run work on one node, prefer [`schedule`](Services::schedule) or
-    /// [`while_claimed`](Services::while_claimed), which handle failover for you. Use `claim` if peers need
-    /// to send messages to the singleton. The call fails if the name is taken. To wait for the name instead,
-    /// use [`stand_by`](Services::stand_by).
+    /// [`while_claimed`](Services::while_claimed), and for an actor, [`stand_by`](Services::stand_by). They
+    /// handle failover and deploys for you. `claim` makes one attempt on any replica, and fails if the name is taken.
+    /// Its name does not move at a drain.
     ///
     /// Claims are best-effort. Two actors both get the name if they claim it concurrently, or on opposite
     /// sides of a partition. As soon as their nodes learn of each other, the same claim wins on all nodes.

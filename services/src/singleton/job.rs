@@ -106,7 +106,7 @@ impl Services {
             let outcome = tokio::select! {
                 biased;
                 _ = leave.changed() => None,
-                () = outranked(&self.inner, |state| competitors(state, name)) => None,
+                () = outranked(&self.inner, |state| competitors(state, name, SINGLETON)) => None,
                 outcome = self.while_held(&claim, runs.run(singleton)) => outcome?,
             };
 

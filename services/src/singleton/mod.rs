@@ -8,6 +8,7 @@
 //! and the state in `NodeSingletons`.
 
 mod claim;
+mod handoff;
 pub(crate) mod job;
 pub(crate) mod join_gate;
 pub(crate) mod node_jobs;

@@ -4,8 +4,8 @@
 //! most recently started node is first in line, so a rolling restart moves the claim once or twice instead of
 //! once per node. If the first standby does not claim the name, the next standby does so after a short delay.
 //!
-//! A standby waits either for an actor, or for a singleton: the work of `while_claimed` or of a scheduled job.
-//! The claim of a singleton has the KIND `SINGLETON`. Its standby leaves the line while its replica is
+//! The claim of an actor has the KIND of its messages. That of `while_claimed` or of a scheduled job has the KIND
+//! `SINGLETON`. Each name and KIND has its own line. A standby leaves the line while its replica is
 //! [outranked](crate::eligibility), or while the thread that would run the singleton is blocked.
 
 use std::cmp::Reverse;
@@ -15,15 +15,15 @@ use std::time::{Duration, SystemTime};
 
 use actix::Recipient;
 use actix_memberlist::{Cluster, NodeId, PeerMessage, Stopped, View};
-use futures_util::future::OptionFuture;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::handoff::Handoff;
 use super::join_gate::JoinGate;
 use super::node_jobs::NodeSingletons;
 use crate::eligibility::{self, Standing};
 use crate::registry::claims::ClaimKey;
-use crate::registry::entry::{Entry, Record, Role, SINGLETON, STANDBY, check_name};
+use crate::registry::entry::{Entry, Record, Role, STANDBY, check_name};
 use crate::registry::error::ServicesError;
 use crate::registry::registration::Registration;
 use crate::registry::state::State;
@@ -45,18 +45,36 @@ const CALLER_TIMEOUT: Duration = Duration::from_secs(1);
 type ClaimResult = Result<Registration, ServicesError>;
 
 impl Services {
-    /// Waits as a standby for `name`, and then [claims](Services::claim) the name. The wait ends when the
-    /// name is free and no other standby is ahead of this actor.
+    /// Makes an actor a cluster singleton: waits as a standby for `name`, and then [claims](Services::claim) the name.
     ///
     /// To run work on one node, prefer [`schedule`](Services::schedule) or
-    /// [`while_claimed`](Services::while_claimed). Use `stand_by` for a cluster singleton that receives
-    /// messages from peers. Run one standby actor on each node.
+    /// [`while_claimed`](Services::while_claimed). Use `stand_by` for a singleton that receives messages from peers.
+    /// Run this loop on every replica:
     ///
-    /// All nodes can list the standbys with [`standing_by`](Services::standing_by). Dropping the future
-    /// cancels the wait.
+    /// ```
+    /// # use {actix::Recipient, actix_memberlist::PeerMessage, actix_memberlist_services::Services};
+    /// # async fn example<M: PeerMessage>(services: Services, room: Recipient<M>) {
+    /// while let Ok(claim) = services.stand_by("room", room.clone()).await {
+    ///     claim.ended().await;
+    /// }
+    /// # }
+    /// ```
     ///
-    /// To replace the current holder, as when a new login ends a user's previous session,
-    /// [`find`](Services::find) the holder and ask it to stop. Then call this method with the new actor.
+    /// The name goes to the same replicas as that of `while_claimed`. It is not claimed before the node has found its
+    /// cluster, or while a better replica competes for the same name and message type. Dropping the future cancels the
+    /// wait.
+    ///
+    /// While you await [`ended`](Registration::ended), the name also moves away: when this replica is starting, drained
+    /// or shutting down and a better replica can take over, and when its node leaves its peers. The actor first
+    /// refuses new messages, and handles those that its node has accepted. `ended` then returns
+    /// [`Replaced`](crate::Ended::Replaced), and only then does the successor get the name. After 30 s, the name moves
+    /// anyway, and the unfinished messages fail.
+    ///
+    /// A holder that does not await `ended` keeps the name until its node leaves, because nothing would stop its work.
+    ///
+    /// Standbys do not let the newest connection of a device or user win. The
+    /// [`gateway` example](https://github.com/actix-memberlist/actix-memberlist/blob/main/examples/gateway/devices.rs)
+    /// has the recipe for that.
     ///
     /// # Errors
     /// Returns the errors of [`register`](Services::register). Temporary errors, such as
@@ -69,11 +87,14 @@ impl Services {
     ) -> Result<Registration, ServicesError> {
         let hooks = ActorHooks::new(&self.inner, name, actor.into())?;
         let key = (name.into(), M::KIND.into());
-        self.wait_for_claim(key, hooks, Duration::ZERO).await
+        let claim = self.wait_for_claim(key, hooks, Duration::ZERO).await?;
+
+        Handoff::spawn(&self.inner, &claim)?;
+        Ok(claim)
     }
 
     /// Returns the nodes that are waiting as standbys to claim `name`, in the order in which they would take
-    /// over.
+    /// over. A replica is not listed while it leaves the name to a better replica.
     pub fn standing_by(&self, name: &str) -> Vec<NodeId> {
         let Some(node) = self.inner.node.upgrade() else { return Vec::new() };
         let view = node.view();
@@ -173,8 +194,7 @@ impl Standby {
         let is_alone = inner.read().registry.member_count() <= 1;
         // Until the peers know of this standby, one of them may assume that it is first in line.
         let mut timer = TurnTimer::new(if is_alone { Duration::ZERO } else { SETTLING_TIME });
-        // Only the standby of a singleton gives way to better replicas.
-        let mut standing_changes = self.is_for_singleton().then(|| eligibility::changes(inner));
+        let mut standing_changes = eligibility::changes(inner);
 
         loop {
             // Listen before the checks, so that no change is missed.
@@ -191,9 +211,7 @@ impl Standby {
                 timer = TurnTimer::new(SETTLING_TIME);
                 continue;
             }
-            if let Some(standing_changes) = &mut standing_changes
-                && self.is_outranked()
-            {
+            if self.is_outranked() {
                 place_in_line = None;
                 let _ = standing_changes.changed().await;
                 timer = TurnTimer::new(SETTLING_TIME);
@@ -209,7 +227,7 @@ impl Standby {
 
             let has_turn = turn_begins.is_some_and(|time| time <= Instant::now());
             if has_turn {
-                if self.is_for_singleton() && self.is_caller_blocked().await {
+                if self.is_caller_blocked().await {
                     place_in_line = None;
                     tracing::warn!(name = &**name, "not taking over a job because its thread is blocked");
                     self.caller.responds().await;
@@ -221,16 +239,11 @@ impl Standby {
                 }
             }
 
-            wait_for_next_check(line_changed, standing_changes.as_mut(), turn_begins).await;
+            wait_for_next_check(line_changed, &mut standing_changes, turn_begins).await;
         }
     }
 
-    fn is_for_singleton(&self) -> bool {
-        let (_, kind) = &self.key;
-        **kind == *SINGLETON
-    }
-
-    /// Returns `false` while the node is leaving. For a singleton, the node must also have joined the cluster.
+    /// Returns whether the node has joined the cluster, and is not leaving.
     fn may_node_claim(&self, gate: &mut JoinGate) -> Result<bool, Stopped> {
         let inner = &self.services.inner;
         let node = inner.node.upgrade().filter(Cluster::is_running).ok_or(Stopped)?;
@@ -239,13 +252,14 @@ impl Standby {
         }
 
         let (name, _) = &self.key;
-        Ok(!self.is_for_singleton() || gate.is_open(&node, name))
+        Ok(gate.is_open(&node, name))
     }
 
     /// Returns whether this replica is ineligible for work, and a competitor is in a better state.
     fn is_outranked(&self) -> bool {
-        let (name, _) = &self.key;
-        eligibility::standing(&self.services.inner, |state| competitors(state, name)) == Standing::Outranked
+        let (name, kind) = &self.key;
+        eligibility::standing(&self.services.inner, |state| competitors(state, name, kind))
+            == Standing::Outranked
     }
 
     /// Publishes the registry entry of this standby. The entry has no message handler.
@@ -327,7 +341,7 @@ impl TurnTimer {
 /// Waits until the line or this replica's standing changes, or until the standby's turn begins.
 async fn wait_for_next_check(
     line_changed: impl Future<Output = ()>,
-    standing_changes: Option<&mut watch::Receiver<()>>,
+    standing_changes: &mut watch::Receiver<()>,
     turn_begins: Option<Instant>,
 ) {
     // Also check periodically, to detect a stopped actor or a lost notification.
@@ -337,19 +351,18 @@ async fn wait_for_next_check(
         _ => periodic_check,
     };
 
-    let standing_changed = OptionFuture::from(standing_changes.map(watch::Receiver::changed));
     tokio::select! {
         biased;
         () = line_changed => {}
-        Some(_) = standing_changed => {}
+        _ = standing_changes.changed() => {}
         () = sleep_until(next_check) => {}
     }
 }
 
-/// Returns the other nodes that run the singleton or job `name`, or wait to run it.
-pub(crate) fn competitors(state: &State, name: &str) -> Vec<NodeId> {
-    let waiting = standbys(state, name).filter(|entry| entry.label() == SINGLETON);
-    let holder = state.registry.claim(name, SINGLETON);
+/// Returns the other nodes that have claimed a name and KIND, or wait to claim them.
+pub(crate) fn competitors(state: &State, name: &str, kind: &str) -> Vec<NodeId> {
+    let waiting = standbys(state, name).filter(|entry| entry.label() == kind);
+    let holder = state.registry.claim(name, kind);
     let nodes = waiting.chain(holder).map(|entry| &entry.node);
     nodes.filter(|node| **node != state.id).cloned().collect()
 }

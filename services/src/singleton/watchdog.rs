@@ -35,7 +35,9 @@ const REPORT_AFTER_TICKS: u32 = 5 * TICKS_PER_SECOND;
 /// How long the thread may be blocked before the singleton moves to another node. A move interrupts the
 /// singleton, so the limit is the same as for keyed actors that lose their states in a move. It is below the
 /// delay after which a scheduled job skips occurrences.
-const MOVE_AFTER_TICKS: u32 = 30 * TICKS_PER_SECOND;
+pub(super) const MAX_BLOCKED_SECONDS: u32 = 30;
+
+const MOVE_AFTER_TICKS: u32 = MAX_BLOCKED_SECONDS * TICKS_PER_SECOND;
 
 pub(super) struct Watchdog {
     inner: Weak<Inner>,

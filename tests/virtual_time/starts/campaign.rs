@@ -21,6 +21,7 @@ use super::dns::{Dns, EXTRA_HOSTS, SERVICE_NAME, host_name};
 use super::jobs::Occurrences;
 use super::plan::{Defect, Episode, Plan, SeedList};
 use super::replica::Replica;
+use crate::singletons::Form;
 
 /// The seeds name no port, so a replica that listens on this port also dials it.
 const WRONG_PORT: u16 = 7000;
@@ -86,7 +87,9 @@ impl Campaign {
 
         for Replica { jobs, .. } in &self.replicas {
             self.findings.count("scheduled runs", jobs.scheduled_runs.get());
-            self.findings.count("singleton runs", jobs.singleton_runs.get());
+            for form in Form::ALL {
+                self.findings.count(format!("turns of {form:?}"), jobs.singletons.turns(form));
+            }
         }
         Ok(())
     }

@@ -12,6 +12,7 @@ use super::campaign::Campaign;
 use super::plan::Defect;
 use super::replica::Replica;
 use super::rules::{READY_TIMEOUT, SEARCH_PERIOD};
+use crate::singletons::Form;
 
 const PROBE_INTERVAL: Duration = ms(100);
 
@@ -44,7 +45,7 @@ pub enum Check {
     BecomesReady,
     /// A healthy replica that was ready stays ready.
     StaysReady,
-    /// The healthy replicas serve every key, run the job once, and sync the map.
+    /// The healthy replicas serve every key, run each singleton once, and sync the map.
     Works,
 }
 
@@ -223,11 +224,15 @@ impl Campaign {
     }
 
     fn misplaced_work(&self) -> Option<String> {
-        let jobs = self.healthy().filter(|replica| replica.jobs.runs_singleton()).count();
+        let count_holders =
+            |form| self.healthy().filter(|replica| replica.jobs.singletons.holds(form)).count();
+        let holders = Form::ALL.map(count_holders);
         let slots: Vec<_> = self.applications().map(Application::open_slots).collect();
-        let is_placed =
-            slots.len() == self.healthy().count() && jobs == 1 && slots.iter().sum::<usize>() == SLOTS;
-        (!is_placed).then(|| format!("the healthy replicas run {jobs} jobs and serve {slots:?} slots"))
+        let is_placed = slots.len() == self.healthy().count()
+            && holders == [1, 1]
+            && slots.iter().sum::<usize>() == SLOTS;
+        (!is_placed)
+            .then(|| format!("the healthy replicas hold {holders:?} singletons and serve {slots:?} slots"))
     }
 
     fn applications(&self) -> impl Iterator<Item = &Application> {

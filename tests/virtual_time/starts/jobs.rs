@@ -1,4 +1,4 @@
-//! The scheduled job and the singleton that every replica has, and the counts of their runs.
+//! The scheduled job and the singletons that every replica has, and the counts of their runs.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -9,6 +9,8 @@ use actix_memberlist::Cluster;
 use actix_memberlist_services::{Run, Schedule, Services};
 use memberlist_tests::secs;
 
+use crate::singletons::{Form, Singletons};
+
 const PERIOD: Duration = secs(10);
 
 /// The hosts that have run each occurrence of the scheduled job.
@@ -17,9 +19,7 @@ pub type Occurrences = Rc<RefCell<BTreeMap<SystemTime, Vec<usize>>>>;
 #[derive(Default)]
 pub struct Jobs {
     pub scheduled_runs: Cell<usize>,
-    pub singleton_runs: Cell<usize>,
-    /// The singleton holds a second reference while it runs.
-    singleton: Rc<()>,
+    pub singletons: Singletons,
 }
 
 impl Jobs {
@@ -31,19 +31,11 @@ impl Jobs {
             occurrences.borrow_mut().entry(run.scheduled_for()).or_default().push(host);
         });
 
-        let relay = services.while_claimed("relay", async || {
-            self.singleton_runs.set(self.singleton_runs.get() + 1);
-            let _running = self.singleton.clone();
-            std::future::pending::<()>().await;
-        });
-        let _ended = tokio::join!(report, relay);
-    }
-
-    pub fn runs_singleton(&self) -> bool {
-        Rc::strong_count(&self.singleton) > 1
+        let _ended = tokio::join!(report, self.singletons.compete(&services, |_| {}));
     }
 
     pub fn runs(&self) -> usize {
-        self.scheduled_runs.get() + self.singleton_runs.get()
+        let turns: usize = Form::ALL.into_iter().map(|form| self.singletons.turns(form)).sum();
+        self.scheduled_runs.get() + turns
     }
 }

@@ -4,9 +4,9 @@
 //! faults, and releases with a wrong setting or firewall. A deployment has the traits of real platforms: DNS that lags
 //! and caches missing names, `/etc/hosts`, empty variables, and lost pods that stay listed.
 //!
-//! Every replica has a scheduled job and a singleton. The campaign probes it ten times a second from its start,
-//! and checks the properties in [`checks::Check`]. `rules.rs` derives the expected results from the deployment, not from
-//! the replicas' reports.
+//! Every replica has a scheduled job, a singleton task and a singleton actor. The campaign probes it ten times a second
+//! from its start, and checks the properties in [`checks::Check`]. `rules.rs` derives the expected results from the
+//! deployment, not from the replicas' reports.
 //!
 //! # Excuses
 //!
@@ -54,7 +54,8 @@ fn replicas_are_ready_only_in_their_cluster_under_random_starts_and_faults() {
         SEEDS,
         [
             "scheduled runs",
-            "singleton runs",
+            "turns of Task",
+            "turns of Actor",
             "empty seeds",
             "refused replicas",
             "undialable replicas",

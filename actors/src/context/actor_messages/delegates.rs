@@ -8,7 +8,7 @@ use memberlist_protocol::membership::table::Change;
 use memberlist_protocol::membership::{Name, NodeId, View};
 use memberlist_protocol::wire::message::{Receipt, UserBroadcast};
 
-use crate::messaging::handlers::HandlerRegistration;
+use crate::messaging::handlers::{ClosingHandler, HandlerRegistration};
 use crate::public_types::message_type::MessageType;
 use crate::public_types::{Admit, Export, MemberEvent, Merge};
 use crate::runtime::inbox::{Item, Named, messages};
@@ -27,9 +27,10 @@ pub(crate) enum AdmissionOrigin {
 }
 
 /// The treatment of the queued messages of a handler that is removed.
-#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Backlog {
     Deliver,
+    /// Like `Deliver`, and lets the caller wait for the end of the messages.
+    DeliverAndReport(ClosingHandler),
     /// Like `Deliver`, for an address that has ended right after its creation. Warns if it has never had a message.
     DeliverOrWarn,
     Discard,

@@ -76,7 +76,7 @@ impl Delegates {
         match message {
             ToDelegates::Subscribe(subscription) => self.replay(subscription),
             ToDelegates::Share(registration) => self.remove_shared_state(registration.key),
-            ToDelegates::Unsubscribe { number, backlog } => self.unsubscribe(*number, *backlog),
+            ToDelegates::Unsubscribe { number, backlog } => self.unsubscribe(*number, backlog),
             _ => {}
         }
     }
@@ -102,7 +102,7 @@ impl Delegates {
 
     /// Removes the subscription `number`. The number does not reveal the kind of subscription, so it is removed from
     /// every list.
-    fn unsubscribe(&self, number: u64, backlog: Backlog) {
+    fn unsubscribe(&self, number: u64, backlog: &Backlog) {
         let mut state = self.state.borrow_mut();
         unsubscribe(&mut state.subscribers, number);
         state.shared_states.retain(|registration| registration.number != number);

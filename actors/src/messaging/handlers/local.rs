@@ -106,7 +106,7 @@ impl Handlers {
     }
 
     /// Removes the handler that a subscription has registered.
-    pub(crate) fn remove(&self, subscription_id: u64, backlog: Backlog) {
+    pub(crate) fn remove(&self, subscription_id: u64, backlog: &Backlog) {
         self.uploads.borrow_mut().retain(|_, route| route.subscription_id != subscription_id);
         self.table.remove(subscription_id, backlog);
     }

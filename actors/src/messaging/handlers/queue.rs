@@ -41,6 +41,9 @@ pub(super) trait MessageQueue: Send + Sync {
     /// Returns whether a message has ever been queued.
     fn has_received(&self) -> bool;
 
+    /// Returns whether the handler has finished its messages and gets no further ones.
+    fn has_feed_ended(&self) -> bool;
+
     /// Returns true if the queue is closed or the handler is at most half full. Otherwise, returns false and wakes
     /// `waker` once either condition holds.
     fn poll_half_free(&self, waker: &Waker) -> bool;
@@ -334,6 +337,10 @@ impl<T: Handled> MessageQueue for HandlerQueue<T> {
 
     fn has_received(&self) -> bool {
         lock(&self.state).has_received
+    }
+
+    fn has_feed_ended(&self) -> bool {
+        lock(&self.state).has_feed_ended
     }
 
     fn poll_half_free(&self, waker: &Waker) -> bool {

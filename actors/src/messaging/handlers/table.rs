@@ -349,23 +349,27 @@ impl HandlerTable {
 
     /// Removes the handler that a subscription has registered. `backlog` decides whether the handler still receives its
     /// waiting messages. The library's handlers get only those in their mailboxes.
-    pub(super) fn remove(&self, subscription_id: u64, backlog: Backlog) {
+    pub(super) fn remove(&self, subscription_id: u64, backlog: &Backlog) {
         let mut routes = self.write();
         let typed = routes.remove_typed(subscription_id);
         let untyped = routes.remove_untyped(subscription_id);
         drop(routes);
+
+        if let Backlog::DeliverAndReport(closing) = backlog {
+            closing.set_queue(typed.as_ref().and_then(|route| route.queue.clone()));
+        }
 
         let typed_queue = typed.as_ref().and_then(|route| route.queue.as_deref());
         let untyped_queue = untyped.as_ref().map(UntypedHandler::as_message_queue);
         let Some(queue) = typed_queue.or(untyped_queue) else { return };
 
         match (queue.owner(), backlog) {
-            (HandlerOwner::Application, Backlog::Deliver | Backlog::DeliverOrWarn) => queue.close(),
             (HandlerOwner::Application, Backlog::Discard) => queue.revoke(),
+            (HandlerOwner::Application, _) => queue.close(),
             (HandlerOwner::Library, _) => queue.cancel(),
         }
 
-        if backlog == Backlog::DeliverOrWarn
+        if matches!(backlog, Backlog::DeliverOrWarn)
             && !queue.has_received()
             && let Some(route) = &typed
             && lock(&self.unused_kinds).insert(route.name.kind)

@@ -56,6 +56,7 @@ mod registries;
 mod replicas;
 mod shared_values;
 mod shops;
+mod singletons;
 mod state_lifetimes;
 mod workers;
 

@@ -602,12 +602,12 @@ fn replaced_handler_gets_only_its_queued_messages() {
         assert_eq!(*node.local.pumps.borrow(), 1, "the first handler's pump should have ended");
         let third = serve_numbers(&node, 3, Duration::ZERO);
         // Removing the replaced handlers must not affect the third handler.
-        node.handlers.remove(1, Backlog::Deliver);
-        node.handlers.remove(2, Backlog::Deliver);
+        node.handlers.remove(1, &Backlog::Deliver);
+        node.handlers.remove(2, &Backlog::Deliver);
         assert_eq!(tell(&node, &Number(101)), Receipt::Taken);
         settle().await;
         assert_eq!((take_seen(&third), senders.borrow().len()), (vec![101], 1));
-        node.handlers.remove(3, Backlog::Deliver);
+        node.handlers.remove(3, &Backlog::Deliver);
         assert_eq!(tell(&node, &Number(102)), Receipt::NoHandler);
     });
 }
@@ -632,7 +632,7 @@ fn revoked_actor_or_function_skips_its_mailbox() {
             }
             settle().await;
 
-            node.handlers.remove(1, Backlog::Discard);
+            node.handlers.remove(1, &Backlog::Discard);
             sleep(Duration::from_secs(100)).await;
             // The function has already passed its second call to the actor.
             assert_eq!(take_seen(&received).len(), if is_function { 2 } else { 1 });
