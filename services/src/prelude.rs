@@ -1,4 +1,6 @@
 //! The items that most applications need: `use actix_memberlist_services::prelude::*;`.
+//!
+//! [`Entry`](crate::Entry) is left out, because it is a common name in an application's own types.
 
 #[cfg(feature = "kubernetes")]
 #[doc(no_inline)]

@@ -23,6 +23,9 @@ const LEFT_OUT: [&str; 12] = [
 /// The items of the module `node_actor` that its example imports. Their names are too common for a prelude.
 const NODE_ACTOR: [&str; 5] = ["BroadcastMessage", "Node", "SendTo", "Serve", "Subscribe"];
 
+/// The names that the prelude of the services leaves out. Its documentation gives the reason.
+const LEFT_OUT_OF_SERVICES: [&str; 1] = ["Entry"];
+
 fn is_in_path(c: char) -> bool {
     c.is_alphanumeric() || "_:".contains(c)
 }
@@ -57,8 +60,8 @@ fn preludes_have_the_names_of_the_guide_and_the_examples() {
 
         for file in &files {
             for item in items(&read_to_string(file).unwrap(), prefix) {
-                let is_known =
-                    exported.contains(&item) || LEFT_OUT.contains(&item) || NODE_ACTOR.contains(&item);
+                let lists = [&exported[..], &LEFT_OUT, &NODE_ACTOR, &LEFT_OUT_OF_SERVICES];
+                let is_known = lists.iter().any(|list| list.contains(&item));
                 assert!(is_known, "{} needs {item}, which {prefix}prelude lacks", file.display());
             }
         }

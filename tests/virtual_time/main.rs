@@ -20,6 +20,8 @@ mod campaign_runner;
 #[cfg(feature = "full")]
 mod deploys;
 #[cfg(feature = "full")]
+mod gateway;
+#[cfg(feature = "full")]
 mod hidden_api;
 #[cfg(feature = "full")]
 mod idle_services;

@@ -4,6 +4,7 @@ mod actor_examples;
 mod agents;
 mod examples;
 mod farm;
+mod gateway;
 mod link_faults;
 // Only Linux routes all of 127.0.0.0/8 to loopback.
 #[cfg(target_os = "linux")]
