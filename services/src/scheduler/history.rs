@@ -94,10 +94,10 @@ impl History {
         Some(last.started.saturating_add(last.duration))
     }
 
-    /// Returns the start and the duration of each listed run for an occurrence, oldest first.
-    pub(super) fn attempts(&self, occurrence: Millis) -> impl Iterator<Item = (Millis, Millis)> {
-        let runs = self.entries().iter().filter(move |entry| entry.occurrence == Some(occurrence));
-        runs.map(|entry| (entry.started, entry.duration))
+    /// Returns when the first attempt for an occurrence started. This is known at least for the latest occurrence.
+    pub(super) fn first_attempt(&self, occurrence: Millis) -> Option<Millis> {
+        let first = self.entries().iter().find(|entry| entry.occurrence == Some(occurrence))?;
+        Some(first.started)
     }
 
     /// Returns when the latest successful manual run started.
@@ -107,9 +107,9 @@ impl History {
         Some(success.started)
     }
 
-    /// Returns the runs, newest first.
+    /// Returns the last [`MAX_RUNS`] runs, newest first.
     pub(super) fn to_runs(&self) -> Vec<JobRun> {
-        self.entries().iter().rev().map(Entry::to_run).collect()
+        self.entries().iter().rev().take(MAX_RUNS).map(Entry::to_run).collect()
     }
 
     fn entries(&self) -> &[Entry] {
@@ -117,11 +117,18 @@ impl History {
         entries
     }
 
-    /// Removes the oldest runs, so that at most [`MAX_RUNS`] remain.
+    /// Removes the oldest runs, so that [`MAX_RUNS`] remain. The first attempt for the latest occurrence stays in
+    /// addition, because its retries depend on it.
     fn remove_excess(&mut self) {
         let Self(entries) = self;
         let excess = entries.len().saturating_sub(MAX_RUNS);
-        entries.drain(..excess);
+        let latest = entries.iter().rev().find_map(|entry| entry.occurrence);
+
+        let first_attempt =
+            entries.drain(..excess).find(|entry| !entry.is_manual() && entry.occurrence == latest);
+        if let Some(first_attempt) = first_attempt {
+            entries.insert(0, first_attempt);
+        }
     }
 }
 
@@ -149,6 +156,19 @@ impl Entry {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn first_attempt_outlasts_the_last_ten_runs_until_the_next_occurrence() {
+        let mut history = History::default();
+        for started in 0..30 {
+            history.start("a", Some(0), started);
+        }
+        let mut history = history.clone().merge(history);
+        assert_eq!((history.first_attempt(0), history.to_runs().len()), (Some(0), MAX_RUNS));
+
+        history.start("a", Some(100), 100);
+        assert_eq!(history.entries().len(), MAX_RUNS);
+    }
 
     #[test]
     fn merge_keeps_the_last_ten_runs_with_their_final_outcomes() {

@@ -274,26 +274,12 @@ fn retry_or_skip(record: &Record, latest: Occurrence, next: Millis, policy: Poli
 /// Returns the time at which the retries of the occurrence `latest` end. That is `next`, the occurrence after it. For a
 /// catch-up run, which has missed a part of that period, the period begins with the first attempt.
 fn retries_end(record: &Record, latest: Occurrence, next: Millis, times: Times) -> Millis {
+    let Some(began) = record.runs.first_attempt(latest.time) else { return next };
     let period = next - latest.time;
-    let Some(began) = first_attempt(record, latest, period) else { return next };
 
     let times_at_first_attempt = Times { now: began, scheduled: times.scheduled.min(began), ..times };
     let is_catch_up = began >= next || times_at_first_attempt.is_downtime(latest.time);
     if is_catch_up { began.saturating_add(period) } else { next }
-}
-
-/// Returns when the first attempt for the occurrence `latest` began, or `None` if the history has no attempt.
-fn first_attempt(record: &Record, latest: Occurrence, period: Millis) -> Option<Millis> {
-    let (oldest_start, duration) = record.runs.attempts(latest.time).next()?;
-    let listed = record.runs.attempts(latest.time).count() as u32;
-    let unlisted = latest.attempts.saturating_sub(listed);
-
-    // The history has only the last runs. Each earlier attempt is assumed to have taken as long as the oldest of them.
-    let growing = unlisted.min(Millis::BITS);
-    let growing_backoffs: Millis = (1..=growing).map(|failures| backoff(failures, period)).sum();
-    let backoffs = growing_backoffs + Millis::from(unlisted - growing) * MAX_BACKOFF;
-    let durations = duration.saturating_mul(unlisted.into());
-    Some(oldest_start.saturating_sub(backoffs).saturating_sub(durations))
 }
 
 /// Returns whether downtime has delayed the unfinished occurrence `latest`, which is now too old to be caught up.

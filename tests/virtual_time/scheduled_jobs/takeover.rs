@@ -121,7 +121,11 @@ fn retries_of_a_catch_up_run_end_one_period_after_its_first_attempt() {
     in_both_modes(Schedule::every(HOUR), async |cluster, app, _| {
         app.retries.set(Some(1000));
         let origin = stop_for_hours(&cluster, &app, u32::MAX).await;
-        sleep(MINUTE * 62).await;
+        // The early attempts, which the last ten runs no longer show, are slower than the later attempts.
+        app.work.set(secs(200));
+        sleep(MINUTE * 10).await;
+        app.work.set(secs(1));
+        sleep(MINUTE * 52).await;
 
         let mut attempts = app.attempts();
         assert_eq!(attempts.last().unwrap().scheduled_for, origin + HOUR * 6);
