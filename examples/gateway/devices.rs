@@ -65,7 +65,11 @@ impl Devices {
     pub async fn send(&self, id: &str, command: &str) -> Result<String, Box<dyn Error>> {
         let newest = self.newest(id)?.ok_or_else(|| format!("the device {id:?} is offline"))?;
         let connection = self.services.service::<Command>(&newest)?;
-        Ok(connection.ask(&Command { text: command.to_owned() }, COMMAND_TIMEOUT).await?)
+
+        match connection.ask(&Command { text: command.to_owned() }, COMMAND_TIMEOUT).await {
+            Err(AskError::HandlerGone) => Err("the connection closed before the device answered".into()),
+            result => Ok(result?),
+        }
     }
 
     /// Serves a device until it disconnects, a newer connection replaces this one, or `close` completes.
@@ -95,6 +99,9 @@ impl Devices {
         device: &mut Lines<impl AsyncRead + AsyncWrite + Unpin>,
     ) -> Result<(String, String), Box<dyn Error>> {
         let id = device.read().await?;
+        if id.is_empty() || id.contains(' ') {
+            return Err(format!("the ID {id:?} is not one word").into());
+        }
         let stamp = self.next_stamp(&id)?;
 
         // The answer proves that the device had no newer connection when the stamp was taken.

@@ -31,7 +31,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Lines<S> {
         } else if line.len() == MAX_LINE {
             Err(io::Error::other(format!("the line is longer than {MAX_LINE} bytes")))
         } else {
-            Err(io::ErrorKind::UnexpectedEof.into())
+            Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the socket closed before a line break"))
         }
     }
 

@@ -133,4 +133,9 @@ fn wrong_input_is_refused_with_its_cause() {
         assert!(response.starts_with("error ") && response.contains(expected), "{response}");
     }
     assert_eq!(replica.command(&format!("lamp {}", "x".repeat(1017))), OFFLINE);
+
+    for id in ["", "two words", "*"] {
+        let device = BufReader::new(send_line(&replica.device_addr, id));
+        assert!(device.lines().next().is_none(), "the device {id:?} should get no ping");
+    }
 }
