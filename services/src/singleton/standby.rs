@@ -33,10 +33,14 @@ use crate::services::{ActorHooks, Services};
 /// discover each other.
 const SETTLING_TIME: Duration = Duration::from_millis(500);
 
+/// How long a new standby waits for the entries of members that have just appeared. The limit keeps a member that never
+/// sends them from blocking the name.
+const ENTRIES_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// How long a standby gets to claim a free name before the next standby in line may try.
 const TURN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How often a standby checks again while its node is leaving or has not joined.
+/// How often a standby checks again while its node is leaving, has not joined, or lacks the entries of a member.
 const JOIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long the thread of a singleton may take to respond before its standby leaves the line.
@@ -223,6 +227,12 @@ impl Standby {
                 None => &*place_in_line.insert(self.enter_line()?),
             };
             let position = self.position_in_line(&place.entry())?;
+            // Replicas that start together can complete their registries before they meet the holder.
+            if position.is_some() && timer.is_new() && inner.read().registry.may_lack_entries() {
+                timer.restart_turns();
+                sleep(JOIN_CHECK_INTERVAL).await;
+                continue;
+            }
             let turn_begins = timer.turn_begins(position);
 
             let has_turn = turn_begins.is_some_and(|time| time <= Instant::now());
@@ -326,10 +336,19 @@ impl TurnTimer {
         Self { settles_at: Instant::now() + settling_time, first_turn: None }
     }
 
+    /// Returns whether the standby has entered the line so recently that it waits for missing entries.
+    fn is_new(&self) -> bool {
+        Instant::now() < self.settles_at + ENTRIES_TIMEOUT
+    }
+
+    fn restart_turns(&mut self) {
+        self.first_turn = None;
+    }
+
     /// Returns when the turn of the standby at `position` begins. Both are `None` while the name is claimed.
     fn turn_begins(&mut self, position: Option<u32>) -> Option<Instant> {
         let Some(position) = position else {
-            self.first_turn = None;
+            self.restart_turns();
             return None;
         };
 

@@ -8,10 +8,11 @@ use actix_memberlist::{Config, MemberState};
 use actix_memberlist_services::{Ended, Registration, Services, ServicesError};
 use futures_util::FutureExt;
 use memberlist_tests::campaign::{by_tier, seeds, spawn};
+use memberlist_tests::faults::stall_for;
 use memberlist_tests::{World, addr, ms, paused, secs};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::actors::{Desk, PROPAGATION_DELAY, Quote, cluster, with_cluster};
 
@@ -255,6 +256,28 @@ fn registry_starts_immediately_if_peers_have_no_registry() {
             assert!(services.is_ready() && begin.elapsed() < ms(100), "{:?}", begin.elapsed());
         }
     });
+}
+
+#[test]
+fn new_standby_waits_up_to_five_seconds_for_the_entries_of_members_that_have_just_appeared() {
+    for (stall, may_claim) in [(secs(3), false), (secs(20), true)] {
+        with_cluster(7, 2, async |mut world, old| {
+            let _held = claim(&old[0], "leader", 0).unwrap();
+            // Two new nodes complete their registries before they meet the old nodes.
+            world.start(2).await;
+            world.join_to(3, 2).await;
+            let new = Services::start(&world.nodes[2]).await.unwrap();
+            sleep(secs(5)).await;
+
+            world.join_to(2, 0).await;
+            for old_node in 0..2 {
+                stall_for(world.network.clone(), addr(old_node), addr(2), stall);
+            }
+
+            let standby = timeout(secs(6), new.stand_by::<Quote>("leader", Desk(2).start())).await;
+            assert_eq!(standby.is_ok(), may_claim, "after a stall of {stall:?}");
+        });
+    }
 }
 
 /// Tracks the runs of a job.
