@@ -1,6 +1,8 @@
 //! The state that a [`Registration`](crate::Registration) and the registry share: why the registration has ended, and
 //! whether the application is waiting for that.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
@@ -17,9 +19,11 @@ pub(crate) struct RegistrationState {
     reason: watch::Sender<Option<Ended>>,
     /// The number of futures from [`report_end`](Self::report_end) that have been polled, and are still pending.
     waiters: AtomicUsize,
+    /// Whether such a future has been polled since [`until_polled`](Self::until_polled) woke it.
+    is_polled: AtomicBool,
     /// Whether such a future has returned.
     is_reported: AtomicBool,
-    /// Wakes the one task that observes `waiters` and `is_reported`.
+    /// Wakes the one task that observes `is_polled` and `is_reported`.
     changed: Notify,
 }
 
@@ -60,21 +64,31 @@ impl RegistrationState {
     pub(super) async fn report_end(self: Arc<Self>) -> Ended {
         self.waiters.fetch_add(1, SeqCst);
         let _waiter = Waiter(&self.waiters);
-        self.changed.notify_one();
 
-        let reason = self.ended().await;
+        let mut ended = pin!(self.ended());
+        let reason = poll_fn(|cx| {
+            self.is_polled.store(true, SeqCst);
+            self.changed.notify_one();
+            ended.as_mut().poll(cx)
+        })
+        .await;
+
         self.is_reported.store(true, SeqCst);
         self.changed.notify_one();
         reason
     }
 
-    /// Returns whether the application is waiting for the end.
-    pub(crate) fn is_awaited(&self) -> bool {
+    pub(crate) fn has_waiters(&self) -> bool {
         self.waiters.load(SeqCst) > 0
     }
 
-    pub(crate) async fn until_awaited(&self) {
-        while !self.is_awaited() {
+    /// Wakes the waiters, and waits until the application polls one. A future that merely exists may never be polled
+    /// again.
+    pub(crate) async fn until_polled(&self) {
+        self.is_polled.store(false, SeqCst);
+        self.reason.send_modify(|_| {});
+
+        while !(self.is_polled.load(SeqCst) && self.has_waiters()) {
             self.changed.notified().await;
         }
     }

@@ -85,20 +85,17 @@ impl Handoff {
         let mut standing_changes = eligibility::changes(&self.inner);
 
         loop {
-            let delays_leave = singletons.running.subscribe();
-            let should_move = self.should_move();
-            if should_move && self.claim.is_awaited() {
-                return delays_leave;
-            }
-
             // A leave must not overtake the next check, and must not wait for a holder that will not move.
-            let _delays_leave = (!self.is_leaving()).then_some(delays_leave);
+            let should_move = self.should_move();
+            let may_move = !self.is_leaving() || (should_move && self.claim.has_waiters());
+            let _delays_leave = may_move.then(|| singletons.running.subscribe());
+
             tokio::select! {
                 biased;
+                () = self.claim.until_polled(), if should_move => return singletons.running.subscribe(),
                 _ = leave.changed() => {}
                 _ = refusal.changed() => {}
                 _ = standing_changes.changed() => {}
-                () = self.claim.until_awaited(), if should_move => {}
             }
         }
     }

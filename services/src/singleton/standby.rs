@@ -74,7 +74,8 @@ impl Services {
     /// [`Replaced`](crate::Ended::Replaced), and only then does the successor get the name. After 30 s, the name moves
     /// anyway, and the unfinished messages fail.
     ///
-    /// A holder that does not await `ended` keeps the name until its node leaves, because nothing would stop its work.
+    /// A holder that does not await `ended`, or whose thread is blocked, keeps the name until its node leaves, because
+    /// nothing would stop its work.
     ///
     /// Standbys do not let the newest connection of a device or user win. The
     /// [`gateway` example](https://github.com/actix-memberlist/actix-memberlist/blob/main/examples/gateway/devices.rs)

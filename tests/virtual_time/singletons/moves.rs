@@ -141,14 +141,20 @@ async fn holder_that_does_not_await_the_end_keeps_its_name_until_its_node_leaves
 }
 
 #[cluster_test]
-async fn holder_moves_once_it_begins_to_await_the_end(cluster: TestCluster) {
+async fn holder_that_has_put_its_wait_aside_moves_only_when_it_resumes_the_wait(cluster: TestCluster) {
     let (claim, events) = holder_and_standby(&cluster, Duration::ZERO).await;
-    cluster.drain(0).await;
-    sleep(secs(10)).await;
+    let mut ended = Box::pin(claim.ended());
+    timeout(secs(1), &mut ended).await.unwrap_err();
 
-    events.await_end(&cluster, claim);
+    cluster.drain(0).await;
+    sleep(secs(60)).await;
+    post(&cluster, 1).await;
+    sleep(secs(1)).await;
+    assert_eq!(events.take(), ["handled 0"]);
+
+    assert_eq!(timeout(ms(100), ended).await, Ok(Ended::Replaced));
     sleep(ms(200)).await;
-    assert_eq!(events.take(), ["Replaced", "successor"]);
+    assert_eq!(events.take(), ["successor"]);
 }
 
 #[cluster_test]
@@ -168,7 +174,7 @@ async fn holder_that_works_between_its_waits_finishes_before_its_successor_start
 }
 
 #[test]
-fn holder_loses_the_messages_that_it_has_not_handled_after_30_seconds() {
+fn name_moves_after_30_seconds_and_the_unfinished_messages_count_as_lost() {
     for (duration, expected) in [(secs(14), "handled 0, handled 1"), (secs(16), "handled 0")] {
         Log::during(|log| {
             TestCluster::run(1, async |cluster| {
