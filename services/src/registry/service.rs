@@ -11,7 +11,7 @@ use actix_memberlist::internal::{self, UnseenFailures};
 use actix_memberlist::{AskError, NodeId, Peer, PeerMessage, SendError, Sent};
 
 use super::availability::{self, Availability};
-use super::entry::{Ended, Entry, LIBRARY_KINDS, STANDBY};
+use super::entry::{Ended, Entry, STANDBY};
 use super::error::NotFound;
 use super::inner::Inner;
 use super::state::State;
@@ -238,8 +238,8 @@ fn not_found<M: PeerMessage>(state: &State, name: &str) -> NotFound {
     let entries = || state.registry.all_of_name(name);
     let has_standby = entries().any(|entry| entry.kind() == STANDBY && entry.label() == M::KIND);
 
-    let of_application = entries().filter(|entry| !LIBRARY_KINDS.contains(&entry.kind()));
-    let mut kinds: Vec<_> = of_application.map(|entry| format!("{:?}", entry.kind())).collect();
+    let holders = entries().filter(|entry| entry.kind() != STANDBY);
+    let mut kinds: Vec<_> = holders.map(|entry| format!("{:?}", entry.kind())).collect();
     if has_standby || kinds.is_empty() {
         return NotFound::Name(name.to_owned());
     }
