@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::node_jobs::NodeSingletons;
-use super::standby::competitors;
+use super::standby::{CALLER_TIMEOUT, competitors};
 use super::watchdog::MAX_BLOCKED_SECONDS;
 use crate::eligibility::{self, Standing};
 use crate::registry::claims::{ClaimKey, key_of};
@@ -85,15 +85,16 @@ impl Handoff {
         let mut standing_changes = eligibility::changes(&self.inner);
 
         loop {
-            // A leave must not overtake the next check, and must not wait for a holder that will not move.
-            let should_move = self.should_move();
-            let may_move = !self.is_leaving() || (should_move && self.claim.has_waiters());
-            let _delays_leave = may_move.then(|| singletons.running.subscribe());
-
+            // A leave that begins during this wait continues once the holder has had its chance to respond.
+            let _delays_leave = (!self.is_leaving()).then(|| singletons.running.subscribe());
             tokio::select! {
                 biased;
-                () = self.claim.until_polled(), if should_move => return singletons.running.subscribe(),
-                _ = leave.changed() => {}
+                () = self.claim.until_polled(), if self.should_move() => return singletons.running.subscribe(),
+                _ = leave.changed() => {
+                    if self.should_move() && self.is_holder_waiting().await {
+                        return singletons.running.subscribe();
+                    }
+                }
                 _ = refusal.changed() => {}
                 _ = standing_changes.changed() => {}
             }
@@ -110,6 +111,10 @@ impl Handoff {
         let leaves_peers = self.is_leaving() && has_peers(&node);
         let is_refused = !join_decision(&node).allows_work();
         standing == Standing::Outranked || leaves_peers || is_refused
+    }
+
+    async fn is_holder_waiting(&self) -> bool {
+        self.claim.has_waiters() && timeout(CALLER_TIMEOUT, self.claim.until_polled()).await.is_ok()
     }
 
     fn is_leaving(&self) -> bool {

@@ -43,8 +43,8 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a standby checks again while its node is leaving, has not joined, or lacks the entries of a member.
 const JOIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long the thread of a singleton may take to respond before its standby leaves the line.
-const CALLER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the thread of a singleton may take to respond before it counts as blocked.
+pub(super) const CALLER_TIMEOUT: Duration = Duration::from_secs(1);
 
 type ClaimResult = Result<Registration, ServicesError>;
 

@@ -157,6 +157,27 @@ async fn holder_that_has_put_its_wait_aside_moves_only_when_it_resumes_the_wait(
     assert_eq!(events.take(), ["successor"]);
 }
 
+#[cluster_test(seeds = 2)]
+async fn leave_waits_one_second_for_a_holder_that_has_put_its_wait_aside(cluster: TestCluster) {
+    let (claim, events) = holder_and_standby(&cluster, Duration::ZERO).await;
+    let mut ended = Box::pin(claim.ended());
+    timeout(secs(1), &mut ended).await.unwrap_err();
+
+    let resumes = cluster.seed().is_multiple_of(2);
+    let holder = async {
+        sleep(ms(900)).await;
+        if resumes {
+            events.push(format!("{:?}", (&mut ended).await));
+        }
+    };
+    let node = cluster.node(0);
+    let (left, ()) = tokio::join!(timeout(secs(2), node.leave(secs(60))), holder);
+    left.unwrap().unwrap();
+
+    sleep(secs(1)).await;
+    assert_eq!(events.take().join(", "), if resumes { "Replaced, successor" } else { "successor" });
+}
+
 #[cluster_test]
 async fn holder_that_works_between_its_waits_finishes_before_its_successor_starts(cluster: TestCluster) {
     let (claim, events) = holder_and_standby(&cluster, secs(1)).await;
