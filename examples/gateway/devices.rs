@@ -50,19 +50,19 @@ struct Command {
 
 /// The devices that are connected to any replica.
 #[derive(Clone)]
-pub struct Devices {
+pub(crate) struct Devices {
     node: Cluster,
     services: Services,
 }
 
 impl Devices {
-    pub fn new(node: Cluster, services: Services) -> Self {
+    pub(crate) fn new(node: Cluster, services: Services) -> Self {
         Self { node, services }
     }
 
     /// Sends a command to a device's newest connection, and returns the answer. A failed command is not repeated,
     /// because the device may have run it.
-    pub async fn send(&self, id: &str, command: &str) -> Result<String, Box<dyn Error>> {
+    pub(crate) async fn send(&self, id: &str, command: &str) -> Result<String, Box<dyn Error>> {
         let newest = self.newest(id)?.ok_or_else(|| format!("the device {id:?} is offline"))?;
         let connection = self.services.service::<Command>(&newest)?;
 
@@ -73,7 +73,7 @@ impl Devices {
     }
 
     /// Serves a device until it disconnects, a newer connection replaces this one, or `close` completes.
-    pub async fn serve(
+    pub(crate) async fn serve(
         self,
         socket: impl AsyncRead + AsyncWrite + Unpin,
         close: impl Future<Output = ()>,

@@ -11,17 +11,17 @@ const MAX_LINE: usize = 1024;
 
 const LINE_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub struct Lines<S> {
+pub(crate) struct Lines<S> {
     socket: BufReader<S>,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Lines<S> {
-    pub fn new(socket: S) -> Self {
+    pub(crate) fn new(socket: S) -> Self {
         Self { socket: BufReader::with_capacity(MAX_LINE, socket) }
     }
 
     /// Reads the next line, and removes the white space around it.
-    pub async fn read(&mut self) -> io::Result<String> {
+    pub(crate) async fn read(&mut self) -> io::Result<String> {
         let mut line = String::new();
         let mut limited = (&mut self.socket).take(MAX_LINE as u64);
         timeout(LINE_TIMEOUT, limited.read_line(&mut line)).await??;
@@ -35,18 +35,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Lines<S> {
         }
     }
 
-    pub async fn write(&mut self, line: &str) -> io::Result<()> {
+    pub(crate) async fn write(&mut self, line: &str) -> io::Result<()> {
         timeout(LINE_TIMEOUT, self.socket.write_all(format!("{line}\n").as_bytes())).await?
     }
 
     /// Writes a line, and reads the answer.
-    pub async fn ask(&mut self, line: &str) -> io::Result<String> {
+    pub(crate) async fn ask(&mut self, line: &str) -> io::Result<String> {
         self.write(line).await?;
         self.read().await
     }
 
     /// Waits until data arrives or the socket closes, and returns whether it is open. This method is cancel safe.
-    pub async fn readable(&mut self) -> io::Result<bool> {
+    pub(crate) async fn readable(&mut self) -> io::Result<bool> {
         let buffered = self.socket.fill_buf().await?;
         Ok(!buffered.is_empty())
     }

@@ -1,15 +1,19 @@
 //! `while_claimed` through panics, failed joins and planned leaves.
 
+use std::rc::Rc;
+
 use actix_memberlist::testing::memory::Link;
 use actix_memberlist::testing::{Deploy, TestCluster};
 use actix_memberlist::{Cluster, Config};
 use actix_memberlist_services::Services;
+use memberlist_tests::campaign::spawn;
 use memberlist_tests::log::Log;
-use memberlist_tests::{World, addr, cluster_test, secs, seed};
+use memberlist_tests::{World, addr, cluster_test, paused, secs, seed};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::shop::{Release, Shop};
 use super::worker::with_log;
+use crate::singletons::{Form, Singletons};
 
 #[test]
 fn job_runs_again_after_its_panics_with_a_backoff() {
@@ -95,6 +99,31 @@ fn job_starts_with_a_warning_if_the_seeds_stay_unreachable_and_stops_when_they_r
         world.network.set_outward(addr(1), None);
         sleep(secs(20)).await;
         assert_eq!(running(), 0);
+    });
+}
+
+#[test]
+fn task_and_actor_both_start_after_15_seconds_without_seeds_and_stop_when_the_seeds_refuse() {
+    paused(async {
+        let world = World::cluster(1, Config::lan(), 1).await;
+        world.network.set_outward(addr(1), Some(Link { refuse: true, ..Link::default() }));
+        let began = Instant::now();
+        let node = twin(&world).await;
+        let services = Services::start(&node).await.unwrap();
+
+        let singletons = Rc::<Singletons>::default();
+        let candidates = singletons.clone();
+        spawn(async move { candidates.compete(&services, |_| {}).await });
+        let held = || Form::ALL.map(|form| singletons.holds(form));
+
+        sleep_until(began + secs(14)).await;
+        assert_eq!(held(), [false; 2]);
+        sleep(secs(2)).await;
+        assert_eq!(held(), [true; 2]);
+
+        world.network.set_outward(addr(1), None);
+        sleep(secs(20)).await;
+        assert_eq!(held(), [false; 2]);
     });
 }
 

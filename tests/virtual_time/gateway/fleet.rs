@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 use super::{App, Check, IDS};
 
-/// What a device does with a socket that it no longer uses.
+/// The state of a socket that its device no longer uses.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum OldSocket {
     Closed,

@@ -87,6 +87,25 @@ fn flushes_succeed_once_a_fast_clock_is_corrected_and_peers_get_the_deferred_wri
 }
 
 #[test]
+fn entries_that_expired_on_a_fast_clock_return_as_soon_as_it_is_corrected() {
+    with_cluster(1, Config::lan(), 1, async |mut world| {
+        open_with(&world.nodes[0], ttl(600)).await.insert(1, 1).unwrap();
+        let (node, clock) = with_clock(&mut world, |_| {}).await;
+        let map = open_with(&node, ttl(600)).await;
+        sleep(secs(5)).await;
+
+        clock.step_forwards(secs(7200));
+        map.remove(&2).unwrap();
+        sleep(ms(100)).await;
+        assert!(map.is_empty());
+
+        clock.step_backwards(secs(7200));
+        map.insert(3, 3).unwrap();
+        soon(&world, REPLICATION_TIMEOUT, || map.contains_key(&1)).await;
+    });
+}
+
+#[test]
 fn node_whose_clock_falls_a_year_behind_still_gets_removals() {
     Log::of(async |log| {
         let mut world = World::cluster(2, Config::lan(), 1).await;
