@@ -45,7 +45,7 @@ pub use crate::cluster::shutdown::requested::{RequestedShutdown, request_shutdow
 pub use crate::joining::decision::{Basis, Decision};
 pub use crate::joining::health::{JoinHealth, OddSide, START_PERIOD};
 pub use crate::maps::handles::LocalCopy;
-pub use crate::messaging::handlers::{Batch, Call, CallReply, ClosingHandler, FlowGate};
+pub use crate::messaging::handlers::{Batch, Call, CallReply, FlowGate};
 pub use crate::messaging::message_bytes::{MessageBytes, encode_message};
 pub use crate::messaging::outcome::UnseenFailures;
 pub use crate::messaging::peer::send_wait;
@@ -61,6 +61,7 @@ pub use crate::public_types::link_observer::LinkObserver;
 pub use crate::public_types::peer_message::{encode_in, encode_value, why_undecodable};
 pub use crate::public_types::readiness::{DRAIN_TAG, Eligibility, needing_work};
 pub use crate::runtime::clock::{after, now};
+pub use crate::runtime::closing_handler::ClosingHandler;
 pub use crate::runtime::logs::limiter::LogLimiter;
 pub use crate::runtime::slices::{drop_in_background, let_waiters_lock};
 pub use crate::runtime::text_file::{decode_text, read_text_file};

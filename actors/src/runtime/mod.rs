@@ -6,6 +6,7 @@
 
 mod alarm;
 pub(crate) mod clock;
+pub(crate) mod closing_handler;
 pub(crate) mod inbox;
 pub(crate) mod intake;
 pub(crate) mod last_contact;

@@ -8,9 +8,10 @@ use memberlist_protocol::membership::table::Change;
 use memberlist_protocol::membership::{Name, NodeId, View};
 use memberlist_protocol::wire::message::{Receipt, UserBroadcast};
 
-use crate::messaging::handlers::{ClosingHandler, HandlerRegistration};
+use crate::messaging::handlers::HandlerRegistration;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::{Admit, Export, MemberEvent, Merge};
+use crate::runtime::closing_handler::ClosingHandler;
 use crate::runtime::inbox::{Item, Named, messages};
 use crate::runtime::{Inbox, NewSubscription, Pump, Reply, SubscriberQueue};
 

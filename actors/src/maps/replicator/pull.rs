@@ -276,8 +276,8 @@ impl Replication {
         // If this copy started empty while an older copy existed, treat it as new and fill it from the older
         // copy.
         let is_filling = !self.replica.is_open_and_synced() || peer.history.origin < history.origin;
-        // If the clocks agree, a write from the future was made before a clock was corrected. Deferring that write would
-        // fail all flushes of the peer until its time has come.
+        // If the clocks agree, a write from the future was made before a clock was corrected. Deferring that write
+        // would fail all flushes of the peer until its time has come.
         let trusts_timestamps = skew.is_none();
         let was_outdated = self.reconcile(from, peer, history, &common, trusts_timestamps).await?;
 

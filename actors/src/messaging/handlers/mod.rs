@@ -18,7 +18,6 @@
 mod backpressure;
 mod blocked;
 mod calls;
-mod closing;
 mod context;
 mod deadline;
 mod feed;
@@ -49,7 +48,6 @@ mod woken;
 
 pub(crate) use self::backpressure::PausedKinds;
 pub use self::calls::{Batch, Call, CallReply};
-pub use self::closing::ClosingHandler;
 pub(crate) use self::deadline::Deadline;
 pub use self::gate::FlowGate;
 pub(crate) use self::incoming::{IncomingMessage, Payload};

@@ -25,11 +25,12 @@ use super::wakeups::FeedWaker;
 use crate::messaging::answers::Handled;
 use crate::metrics::DropReason;
 use crate::public_types::Sender;
+use crate::runtime::closing_handler::ClosedQueue;
 use crate::runtime::intake::Accepted;
 use crate::runtime::{Core, LogLine};
 
 /// A handler's queue, with the message type erased.
-pub(super) trait MessageQueue: Send + Sync {
+pub(super) trait MessageQueue: ClosedQueue {
     /// Returns whether the handler appears to be running.
     fn is_open(&self) -> bool;
 
@@ -40,9 +41,6 @@ pub(super) trait MessageQueue: Send + Sync {
 
     /// Returns whether a message has ever been queued.
     fn has_received(&self) -> bool;
-
-    /// Returns whether the handler has finished its messages and gets no further ones.
-    fn has_feed_ended(&self) -> bool;
 
     /// Returns true if the queue is closed or the handler is at most half full. Otherwise, returns false and wakes
     /// `waker` once either condition holds.
@@ -75,9 +73,6 @@ pub(super) trait MessageQueue: Send + Sync {
 
     /// Closes the queue immediately, and fails the queued messages.
     fn cancel(&self);
-
-    /// Like [`cancel`](Self::cancel), but also fails the messages in flight. The handler skips those in its mailbox.
-    fn revoke(&self);
 
     #[cfg(test)]
     fn slot_count(&self) -> usize;
@@ -322,6 +317,18 @@ impl<T: Handled> HandlerQueue<T> {
     }
 }
 
+impl<T: Handled> ClosedQueue for HandlerQueue<T> {
+    fn has_feed_ended(&self) -> bool {
+        lock(&self.state).has_feed_ended
+    }
+
+    fn revoke(&self) {
+        // The slots come first, so that the feed finds them cancelled when closing the queue wakes it.
+        self.slots.cancel();
+        self.cancel();
+    }
+}
+
 impl<T: Handled> MessageQueue for HandlerQueue<T> {
     fn is_open(&self) -> bool {
         self.target.connected() && !self.is_closed()
@@ -337,10 +344,6 @@ impl<T: Handled> MessageQueue for HandlerQueue<T> {
 
     fn has_received(&self) -> bool {
         lock(&self.state).has_received
-    }
-
-    fn has_feed_ended(&self) -> bool {
-        lock(&self.state).has_feed_ended
     }
 
     fn poll_half_free(&self, waker: &Waker) -> bool {
@@ -413,12 +416,6 @@ impl<T: Handled> MessageQueue for HandlerQueue<T> {
         let lost = drop_all(messages.into_iter());
         self.report_lost(lost);
         self.finish(lost);
-    }
-
-    fn revoke(&self) {
-        // The slots come first, so that the feed finds them cancelled when closing the queue wakes it.
-        self.slots.cancel();
-        self.cancel();
     }
 
     #[cfg(test)]

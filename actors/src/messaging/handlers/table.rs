@@ -26,6 +26,7 @@ use crate::messaging::send_queues::types::LoggedMismatches;
 use crate::metrics::DropReason;
 use crate::public_types::UserBytes;
 use crate::public_types::handler_span::HandlerSpan;
+use crate::runtime::closing_handler::ClosedQueue;
 use crate::runtime::intake::Accepted;
 use crate::runtime::{Core, LogLine, thread};
 use crate::supervisor::catch;
@@ -356,7 +357,8 @@ impl HandlerTable {
         drop(routes);
 
         if let Backlog::DeliverAndReport(closing) = backlog {
-            closing.set_queue(typed.as_ref().and_then(|route| route.queue.clone()));
+            let queue = typed.as_ref().and_then(|route| route.queue.clone());
+            closing.set_queue(queue.map(|queue| queue as Arc<dyn ClosedQueue>));
         }
 
         let typed_queue = typed.as_ref().and_then(|route| route.queue.as_deref());
