@@ -30,7 +30,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use actix_memberlist::View;
+use actix_memberlist::{MemberState, View};
 use serde::Serialize;
 
 use crate::reports;
@@ -79,12 +79,16 @@ pub(crate) struct Diagnosis {
 
 /// Diagnoses the whole cluster.
 pub(crate) async fn diagnose(admin: &AdminState) -> Diagnosis {
-    let responses = reports::all(admin).await;
+    let mut responses = reports::all(admin).await;
+    let view = admin.node.view();
+
+    // A request can cross the member's leave, and then gets no response.
+    let has_left = |name: &str| view.get(name).is_some_and(|member| member.state == MemberState::Left);
+    responses.retain(|name, response| response.is_ok() || !has_left(name));
     let reports: ReportsByName<'_> = responses
         .iter()
         .filter_map(|(name, response)| Some((name.as_str(), response.as_ref().ok()?)))
         .collect();
-    let view = admin.node.view();
 
     let mut findings = collect_findings(admin, &view, &reports).await;
     add_unresponsive_members(&mut findings, &responses, view.local().name());
