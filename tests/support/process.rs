@@ -3,12 +3,15 @@
 use std::io::{BufRead, BufReader, Read};
 use std::ops::{Deref, DerefMut};
 use std::process::{Child, ChildStdin, Command, Stdio};
+use std::sync::mpsc;
 use std::thread;
 
 #[cfg(unix)]
 pub use nix::sys::signal::Signal;
 #[cfg(unix)]
 use nix::{sys::signal::kill, unistd::Pid};
+
+use crate::loopback::WAIT_LIMIT;
 
 /// A process that is killed on drop.
 pub struct Process(Child);
@@ -95,4 +98,27 @@ impl Drop for Process {
 /// Calls `line` for each line, on a thread of its own, until it returns false.
 pub fn read_lines(from: impl Read + Send + 'static, line: impl FnMut(String) -> bool + Send + 'static) {
     thread::spawn(move || BufReader::new(from).lines().map_while(Result::ok).all(line));
+}
+
+/// Echoes the piped standard error of a process. The returned function waits for the next log line with the given
+/// words, and returns the loopback address in that line.
+///
+/// # Panics
+///
+/// Panics if standard error is not piped. The returned function panics if no such line arrives.
+pub fn logged_addrs(process: &mut Process) -> impl Fn(&str) -> String + use<> {
+    let (sender, log) = mpsc::channel();
+    read_lines(process.stderr.take().expect("standard error should be piped"), move |line| {
+        eprintln!("{line}");
+        let _ = sender.send(line);
+        true
+    });
+
+    move |words| loop {
+        let line = log.recv_timeout(WAIT_LIMIT).expect(words);
+        if line.contains(words) {
+            let addr = line.split([' ', '=']).find(|word| word.starts_with("127.0.0.1:"));
+            break addr.expect("the line should have an address").to_owned();
+        }
+    }
 }

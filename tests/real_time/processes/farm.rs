@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use memberlist_tests::http::http;
 use memberlist_tests::loopback::WAIT_LIMIT;
-use memberlist_tests::process::{Process, read_lines};
+use memberlist_tests::process::{Process, logged_addrs};
 use memberlist_tests::programs;
 use nix::sys::signal::Signal;
 
@@ -56,18 +56,7 @@ impl Farm {
         let steps = self.step_sender.clone();
         let mut process = Process::reading(&mut command, move |line| steps.send((number, line)).is_ok());
 
-        let (log_sender, log) = mpsc::channel();
-        read_lines(process.stderr.take().unwrap(), move |line| {
-            eprintln!("{line}");
-            let _ = log_sender.send(line);
-            true
-        });
-        let logged_addr = |words| loop {
-            let line = log.recv_timeout(WAIT_LIMIT).expect(words);
-            if line.contains(words) {
-                break line.split([' ', '=']).find(|word| word.starts_with("127.0.0.1:")).unwrap().to_owned();
-            }
-        };
+        let logged_addr = logged_addrs(&mut process);
         self.replicas.push(Replica {
             process,
             addr: logged_addr("the node has started"),

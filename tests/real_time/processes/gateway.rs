@@ -3,12 +3,11 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
-use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use memberlist_tests::loopback::WAIT_LIMIT;
-use memberlist_tests::process::{Process, read_lines};
+use memberlist_tests::process::{Process, logged_addrs};
 use memberlist_tests::programs;
 use nix::sys::signal::Signal;
 
@@ -35,18 +34,7 @@ impl Replica {
             .stderr(Stdio::piped());
         let mut process = Process::spawn(&mut command);
 
-        let (log_sender, log) = mpsc::channel();
-        read_lines(process.stderr.take().unwrap(), move |line| {
-            eprintln!("{line}");
-            let _ = log_sender.send(line);
-            true
-        });
-        let logged_addr = |words| loop {
-            let line = log.recv_timeout(WAIT_LIMIT).expect(words);
-            if line.contains(words) {
-                break line.split([' ', '=']).find(|word| word.starts_with("127.0.0.1:")).unwrap().to_owned();
-            }
-        };
+        let logged_addr = logged_addrs(&mut process);
         Self {
             process,
             addr: logged_addr("the node has started"),
