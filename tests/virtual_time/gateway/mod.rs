@@ -1,7 +1,7 @@
 //! A randomized campaign for the example `gateway`, whose sockets are in memory here.
 //!
-//! Devices reconnect in bursts, 0 to 500 ms apart, and abandon their old sockets. Meanwhile, replicas pause, fail, are
-//! deployed or get a wrong clock, and every replica sends commands. The properties are in [`Check`].
+//! Devices reconnect in bursts, 0 to 500 ms apart, and abandon their old sockets. During each burst, replicas pause,
+//! fail, are deployed or get a wrong clock, and every replica sends commands. The properties are in [`Check`].
 //!
 //! # Excuses
 //!

@@ -3,6 +3,7 @@
 mod app;
 mod bad_replicas;
 mod blocked;
+mod catch_up;
 mod clocks;
 mod commands;
 mod files;

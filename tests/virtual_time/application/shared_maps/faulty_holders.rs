@@ -62,6 +62,7 @@ fn flushes_succeed_once_a_fast_clock_is_corrected_and_peers_get_the_deferred_wri
         {
             with_cluster(1, Config::lan(), peer_count, async |mut world| {
                 let maps = open_all(&world, options.clone()).await;
+                let copies = || maps.iter().map(|map| map.to_vec()).collect::<Vec<_>>();
                 let (node, clock) = with_clock(&mut world, |_| {}).await;
                 let writer = open_with(&node, options.clone()).await;
 
@@ -70,7 +71,7 @@ fn flushes_succeed_once_a_fast_clock_is_corrected_and_peers_get_the_deferred_wri
                 sleep(duration).await;
                 let report = writer.flush(secs(1)).await;
                 assert!(!report.is_complete() && report.confirmed.is_empty(), "{report:?}");
-                assert!(maps.iter().all(|map| map.is_empty()));
+                assert_eq!(copies(), vec![[]; peer_count]);
 
                 clock.step_backwards(step);
                 sleep(ms(1100)).await;
@@ -80,7 +81,7 @@ fn flushes_succeed_once_a_fast_clock_is_corrected_and_peers_get_the_deferred_wri
                     report.is_complete() && report.confirmed.len() == peer_count,
                     "{options:?}: {report:?}"
                 );
-                assert!(maps.iter().all(|map| map.to_vec() == [(1, 1), (2, 2)]), "{options:?}");
+                assert_eq!(copies(), vec![[(1, 1), (2, 2)]; peer_count], "{options:?}");
             });
         }
     }

@@ -371,7 +371,8 @@ mod real_time {
 fn write_of_a_lone_replica_is_kept_when_it_returns_to_a_peer_that_never_had_the_write() {
     for has_file in [true, false] {
         paused(async {
-            let (world, disks) = (new_world(), [MemoryStore::new(), MemoryStore::new()]);
+            let world = new_world();
+            let disks = [MemoryStore::new(), MemoryStore::new()];
             let first_disk = if has_file { disks[0].clone() } else { MemoryStore::new() };
             let (a, on_a) = start(&world, 0, &[], in_file(&first_disk)).await;
             let (b, _on_b) = start(&world, 1, &[0], in_file(&disks[1])).await;
