@@ -3,6 +3,9 @@
 use std::fmt;
 use std::str::FromStr;
 
+/// The flags that W3C defines: `sampled` and `random-trace-id`.
+const KNOWN_FLAGS: u8 = 0b11;
+
 /// The trace ID, the sender's span ID and the flags of a
 /// [W3C `traceparent`](https://www.w3.org/TR/trace-context/#traceparent-header). Neither ID is zero.
 ///
@@ -24,7 +27,9 @@ pub struct TraceContext {
 
 impl TraceContext {
     /// Creates a context from big-endian IDs. Returns `None` if an ID is zero, which means that there is no trace.
+    /// As W3C requires, unknown flags are cleared.
     pub fn new(trace_id: [u8; 16], span_id: [u8; 8], flags: u8) -> Option<Self> {
+        let flags = flags & KNOWN_FLAGS;
         (trace_id != [0; 16] && span_id != [0; 8]).then_some(Self { trace_id, span_id, flags })
     }
 
@@ -38,7 +43,7 @@ impl TraceContext {
         self.span_id
     }
 
-    /// Returns all eight flag bits, including unknown flags.
+    /// Returns the flags `sampled` (bit 0) and `random-trace-id` (bit 1).
     pub fn flags(&self) -> u8 {
         self.flags
     }
@@ -111,13 +116,13 @@ mod tests {
     const SPAN: &str = "00ad6b7169203331";
 
     #[test]
-    fn header_round_trips_with_all_flags() {
+    fn header_keeps_only_the_known_flags() {
         for flags in 0..=u8::MAX {
             let header = format!("00-{TRACE}-{SPAN}-{flags:02x}");
             let context: TraceContext = header.parse().unwrap();
-            assert_eq!((context.flags(), context.is_sampled()), (flags, flags % 2 == 1));
+            assert_eq!((context.flags(), context.is_sampled()), (flags % 4, flags % 2 == 1));
             assert_eq!((context.trace_id()[0], context.span_id()[7]), (0x0a, 0x31));
-            assert_eq!(context.to_string(), header);
+            assert_eq!(context.to_string(), format!("00-{TRACE}-{SPAN}-{:02x}", flags % 4));
         }
     }
 
