@@ -22,6 +22,8 @@ metadata:
   name: memberlist
 spec:
   maxUnavailable: 1
+  # Without this, a pod that never becomes ready blocks the drain of its machine.
+  unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
       app: memberlist

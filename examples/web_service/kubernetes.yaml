@@ -122,5 +122,7 @@ metadata:
   name: web-service
 spec:
   maxUnavailable: 1
+  # Without this, a pod that never becomes ready blocks the drain of its machine.
+  unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: { app: web-service }
