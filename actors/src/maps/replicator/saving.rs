@@ -3,6 +3,7 @@
 //! The *base* is the file that has all entries. A small map rewrites its base for each change. A large map appends
 //! its changes to a [journal](super::journal) instead, which a *compaction* later merges into the base.
 
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -10,7 +11,7 @@ use memberlist_protocol::internal::lock;
 use memberlist_protocol::sync::lww_map::{Digest, Key, Write};
 use memberlist_protocol::sync::map_file::{MapFile, journal};
 use tokio::task::yield_now;
-use tokio::time::timeout_at;
+use tokio::time::{timeout, timeout_at};
 
 use super::file_state::{FileState, Files, SavedState};
 use super::job::Turn;
@@ -24,6 +25,9 @@ use crate::runtime::{LogLine, ThreadError, log, now};
 /// The minimum time between two saves of a map to its file. The minimum does not apply while a flush is
 /// waiting for the save.
 const SAVE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A save that has run for this long is reported as failing.
+const SLOW_SAVE: Duration = Duration::from_secs(10);
 
 const MAX_SAVE_BACKOFF: Duration = Duration::from_secs(2);
 const MAX_COMPACTION_BACKOFF: Duration = Duration::from_secs(60);
@@ -101,8 +105,17 @@ impl Replication {
 
     async fn save_and_report(&self) {
         let Some(file) = self.file.get() else { return };
-        let error = self.save(file).await.err().map(|error| error.to_string());
-        self.report_save(file, error);
+        let mut save = pin!(self.save(file));
+
+        // A slow save continues, because a write cannot be cancelled, and a second one could overtake it.
+        let result = match timeout(SLOW_SAVE, &mut save).await {
+            Ok(result) => result,
+            Err(_) => {
+                self.report_save(file, Some(format!("the disk has not responded for {SLOW_SAVE:?}")));
+                save.await
+            }
+        };
+        self.report_save(file, result.err().map(|error| error.to_string()));
     }
 
     /// Records the result of a save for the metrics and for flushes. `error` is `None` if the save has succeeded.
