@@ -10,7 +10,8 @@
 //! The correct key is the one that peers accept. If this node has no live peers and its current key is
 //! rejected, it sends one encrypted ping with each of its other keys. Only a peer that has the same key can
 //! answer such a ping. Until a peer answers, a configured key is used only for these pings. A key that was
-//! replaced on this node is never tried, because it may have been stolen.
+//! replaced on this node is never tried, because it may have been stolen. For the same reason, a node without a keyring
+//! file tries only the keys that were installed after its start.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -76,7 +77,7 @@ async fn switch_to_key(node: &Rc<TransportNode>, addr: SocketAddr, key: Key) {
     let line = LogLine::OtherKey.of(Subject::At(addr));
     let id = key.id();
 
-    match keyring.replace_all(key).await {
+    match keyring.fall_back_to(key).await {
         Ok(()) => log!(
             node.core, line, warn[KeyInUse], %addr, key = %id,
             "peer refused the primary key but accepts another installed key; switched to that key \

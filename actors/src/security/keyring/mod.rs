@@ -81,6 +81,8 @@ struct KeyringState {
     write_permit: Arc<Semaphore>,
     /// The configured key, which may differ from the keys in the keyring file.
     configured: Mutex<Option<Key>>,
+    /// The ids of the keys with which a node without a keyring file has started.
+    fixed: Mutex<Vec<KeyId>>,
     /// The ids of keys that were removed or replaced as the primary key, oldest first.
     replaced: Mutex<Vec<KeyId>>,
 }
@@ -100,6 +102,7 @@ impl Keyring {
             is_on_disk: AtomicBool::new(false),
             write_permit: Arc::new(Semaphore::new(1)),
             configured: Mutex::default(),
+            fixed: Mutex::default(),
             replaced: Mutex::default(),
         };
         Self(Arc::new(state))
@@ -150,20 +153,37 @@ impl Keyring {
     ///
     /// The fallback keys are the configured key and the keyring's non-primary keys. One of these keys may
     /// work if this node missed the end of a key rotation. Keys that a rotation has replaced are excluded.
+    /// So are the [fixed keys](Self::fix_configured_keys).
     pub(crate) fn fallback_keys(&self) -> Vec<Key> {
         let configured_key = lock(&self.state().configured).clone();
         let installed_keys = self.list();
-        let replaced_ids = lock(&self.state().replaced).clone();
+        let mut excluded_ids = lock(&self.state().replaced).clone();
+        excluded_ids.extend(&*lock(&self.state().fixed));
 
         let non_primary_keys = installed_keys.iter().skip(1).cloned();
         let uninstalled_key = configured_key.filter(|key| !installed_keys.contains(key));
-        non_primary_keys.chain(uninstalled_key).filter(|key| !replaced_ids.contains(&key.id())).collect()
+        non_primary_keys.chain(uninstalled_key).filter(|key| !excluded_ids.contains(&key.id())).collect()
     }
 
-    /// Replaces all keys with `key`. Used after peers have refused the previous keys.
-    pub(crate) async fn replace_all(&self, key: Key) -> Result<(), String> {
+    /// Without a keyring file, exempts the current keys from the fallback. Their order is then one step of a rotation by
+    /// rollouts, and nothing shows whether a secondary key is the next key, or the leaked one.
+    fn fix_configured_keys(&self) {
+        let has_file = lock(&self.state().file).is_some();
+        if !has_file {
+            let ids = self.keys().list().iter().map(Key::id).collect();
+            *lock(&self.state().fixed) = ids;
+        }
+    }
+
+    /// Makes `key` the primary key, and removes all others except the fixed keys. Used after peers have refused the
+    /// previous primary key.
+    pub(crate) async fn fall_back_to(&self, key: Key) -> Result<(), String> {
+        let fixed_ids = lock(&self.state().fixed).clone();
         let replace = move |keys: &mut Keys| {
-            *keys = Keys::new(key);
+            let previous = std::mem::replace(keys, Keys::new(key));
+            for fixed_key in previous.list().iter().filter(|key| fixed_ids.contains(&key.id())) {
+                keys.install(fixed_key.clone())?;
+            }
             Ok(())
         };
         self.change_off_thread(replace).await
@@ -385,6 +405,10 @@ impl Credentials {
         sealing: EncryptionMode,
         max_label: usize,
     ) -> Self {
+        if let Some(keyring) = &keyring {
+            keyring.fix_configured_keys();
+        }
+
         Self {
             keyring,
             configured: labels.clone(),
