@@ -35,15 +35,15 @@ pub use crate::assembly::environment::written_keys::WrittenKeys;
 pub use crate::assembly::environment::{builder_from_variables, parse_dead_retention};
 pub use crate::cluster::checked_open::open_with_check;
 pub use crate::cluster::join_hooks::{
-    absent_seeds, is_barred_from_work, is_new, is_only_seed, is_presumed_alone, is_probed, join_decision,
-    join_health, lacks_seeds,
+    absent_seeds, has_dns_failure, is_barred_from_work, is_new, is_only_seed, is_presumed_alone, is_probed,
+    join_decision, join_health, lacks_seeds,
 };
 pub use crate::cluster::library_handlers::LibraryHandlers;
 pub use crate::cluster::probes::{Probe, ProbeResponse, liveness};
 pub use crate::cluster::readiness::{eligibility, is_stopping, peek_eligibility, phase_changed, readiness};
 pub use crate::cluster::shutdown::requested::{RequestedShutdown, request_shutdown};
 pub use crate::joining::decision::{Basis, Decision};
-pub use crate::joining::health::{JoinHealth, OddSide, START_PERIOD};
+pub use crate::joining::health::{DNS_ADVICE, JoinHealth, OddSide, START_PERIOD};
 pub use crate::maps::handles::LocalCopy;
 pub use crate::messaging::handlers::{Batch, Call, CallReply, FlowGate};
 pub use crate::messaging::message_bytes::{MessageBytes, encode_message};
@@ -59,7 +59,7 @@ pub use crate::public_types::handler_span::SavedSpan;
 pub use crate::public_types::json::fields::{decode_value, unknown_fields};
 pub use crate::public_types::link_observer::LinkObserver;
 pub use crate::public_types::peer_message::{encode_in, encode_value, why_undecodable};
-pub use crate::public_types::readiness::{DRAIN_TAG, Eligibility, needing_work};
+pub use crate::public_types::readiness::{DRAIN_TAG, Eligibility, needing_work, with_obstacle};
 pub use crate::runtime::clock::{after, now};
 pub use crate::runtime::closing_handler::ClosingHandler;
 pub use crate::runtime::logs::limiter::LogLimiter;

@@ -204,7 +204,7 @@ fn update_mark(inner: &Arc<Inner>) -> Eligibility {
         Err(ServicesError::Stopped(_)) => return mark.eligibility,
         Err(error) => {
             if extension.warnings.allow("mark", now()).is_some() {
-                tracing::warn!(node, reason, %error, "cannot notify peers that this replica should get no work");
+                tracing::warn!(%node, reason, %error, "cannot notify peers that this replica should get no work");
             }
             return mark.eligibility;
         }
@@ -218,9 +218,9 @@ fn update_mark(inner: &Arc<Inner>) -> Eligibility {
     extension.recheck.send_replace(());
 
     if let Some(reason) = reason {
-        tracing::info!(node, reason, "this replica leaves keys and jobs to its peers");
+        tracing::info!(%node, reason, "this replica leaves keys and jobs to its peers");
     } else {
-        tracing::info!(node, "this replica now takes keys and jobs");
+        tracing::info!(%node, "this replica now takes keys and jobs");
     }
     eligibility
 }

@@ -5,6 +5,7 @@ mod documentation;
 mod function_bodies;
 mod imports;
 mod links;
+mod log_fields;
 mod operations;
 mod preludes;
 mod root_items;

@@ -1,6 +1,6 @@
 //! Stateful firewalls, which let traffic begin in only one direction.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -47,6 +47,15 @@ impl OneWayNetwork {
         };
     }
 
+    /// Sets whether traffic that `from` begins is dropped on its way to `to`. Open streams are not affected.
+    pub fn block_path(&self, from: SocketAddr, to: SocketAddr, is_blocked: bool) {
+        if is_blocked {
+            self.firewalls().blocked_paths.insert((from, to));
+        } else {
+            self.firewalls().blocked_paths.remove(&(from, to));
+        }
+    }
+
     fn firewalls(&self) -> MutexGuard<'_, Firewalls> {
         self.firewalls.lock().expect("lock poisoned")
     }
@@ -73,13 +82,16 @@ impl Network for OneWayNetwork {
 #[derive(Default)]
 struct Firewalls {
     rules: BTreeMap<SocketAddr, Blocked>,
+    blocked_paths: BTreeSet<(SocketAddr, SocketAddr)>,
     /// When the latest datagram passed, by source and destination.
     flows: BTreeMap<(SocketAddr, SocketAddr), Instant>,
 }
 
 impl Firewalls {
     fn may_initiate(&self, from: SocketAddr, to: SocketAddr) -> bool {
-        self.rules.get(&from) != Some(&Blocked::Outbound) && self.rules.get(&to) != Some(&Blocked::Inbound)
+        self.rules.get(&from) != Some(&Blocked::Outbound)
+            && self.rules.get(&to) != Some(&Blocked::Inbound)
+            && !self.blocked_paths.contains(&(from, to))
     }
 
     fn pass_datagram(&mut self, from: SocketAddr, to: SocketAddr) -> bool {

@@ -48,7 +48,7 @@ pub(super) struct ActorStates {
     pub(super) previous_instance: Option<u64>,
 }
 
-/// Starts the supervisor, with its watchdog and the task that summarizes the log, and then the node's actors. The start
+/// Starts the supervisor, with its watchdog and its background tasks, and then the node's actors. The start
 /// order matters: the supervisor restarts the actors in that order, and stops them in reverse order.
 pub(super) fn start_actors(
     states: ActorStates,
@@ -72,6 +72,8 @@ pub(super) fn start_actors(
     let _ = node.local.supervisor.set(supervisor.clone());
     let logs = node.core.logs.clone();
     node.local.spawn_restarting("logs", async move || logs::summarize(logs.clone()).await);
+    let core = node.core.clone();
+    node.local.spawn_restarting("pulse", async move || core.pulse.beat(&core.clock).await);
 
     supervise_actor(&supervisor, STATE, &node, membership, NodeState::new);
     supervise_actor(&supervisor, QUEUE, &node, queue, BroadcastQueue::new);

@@ -56,3 +56,8 @@ pub fn lacks_seeds(cluster: &Cluster) -> bool {
 pub fn absent_seeds(cluster: &Cluster) -> Vec<String> {
     cluster.node().joining.attempts.absent_seeds()
 }
+
+/// Returns whether the lookup of a seed has failed in the latest search, although its name may exist.
+pub fn has_dns_failure(cluster: &Cluster) -> bool {
+    cluster.node().joining.attempts.has_dns_failure()
+}

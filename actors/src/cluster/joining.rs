@@ -88,6 +88,7 @@ impl Cluster {
     /// - The node has [joined](JoinState::is_ready).
     /// - Every [check](Self::add_readiness_check) has passed.
     /// - Neither a [shutdown](crate::GracefulShutdown) nor a leave has begun.
+    /// - The node's thread has run within the last 30 s.
     ///
     /// Calling this method declares the application's [startup](crate::GracefulShutdown#startup) to be over. From
     /// the first call on, the replica has no keys, singletons or jobs until it has
@@ -95,7 +96,7 @@ impl Cluster {
     #[doc(alias = "readyz", alias = "probe")]
     pub fn readiness(&self) -> Readiness {
         self.node().life.advance(Phase::Started);
-        self.node().joining.attempts.note_readiness_check();
+        readiness::note_check(self);
         let awaits_startup = false;
         readiness::readiness(self, awaits_startup)
     }

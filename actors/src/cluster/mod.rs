@@ -129,7 +129,7 @@ impl Drop for Owner {
         let local = self.node.core.view().local().clone();
         if !local.state.is_gone() {
             tracing::warn!(
-                node = %local.id,
+                node = %local.name(),
                 "the last Cluster handle was dropped; shutting down without leaving (a Peer or an Addr<Node> does not \
                     keep the node running)"
             );
@@ -435,13 +435,13 @@ impl Cluster {
         let view = self.view();
         let node = view.local().name();
         if let Err(error) = spawned {
-            tracing::warn!(node, %error, "cannot wait for the node's thread to end");
+            tracing::warn!(%node, %error, "cannot wait for the node's thread to end");
             return;
         }
 
         let has_panicked = receiver.await.unwrap_or(false);
         if has_panicked {
-            tracing::error!(node, "the node's thread ended with a panic");
+            tracing::error!(%node, "the node's thread ended with a panic");
         }
     }
 

@@ -4,7 +4,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use crate::cluster::Cluster;
-use crate::cluster::readiness::readiness;
+use crate::cluster::readiness::{note_check, readiness};
 use crate::public_types::JoinState;
 use crate::public_types::readiness::{DRAIN_TAG, Readiness};
 
@@ -39,7 +39,7 @@ impl Probe {
     /// Responds to a request for `/readyz`. From now on, the replica gets keys, singletons and jobs only if it has
     /// found its cluster.
     pub fn requested(cluster: &Cluster, awaits_startup: bool) -> Self {
-        cluster.node().joining.attempts.note_readiness_check();
+        note_check(cluster);
         Self::of(cluster, awaits_startup)
     }
 
@@ -62,13 +62,15 @@ impl Probe {
             }
             Readiness::Waiting(_) => "not ready: starting\n",
             Readiness::ShuttingDown => "not ready: shutting down\n",
+            Readiness::Blocked => "not ready: the node's thread is blocked\n",
             _ => "not ready\n",
         };
         ProbeResponse { passes: self.is_ready(), body }
     }
 }
 
-/// The liveness probe, which passes while the node's actors are running.
+/// The liveness probe, which passes until the node stops. It ignores a blocked thread, because a blocked log collector
+/// would otherwise restart all replicas together.
 pub fn liveness(cluster: &Cluster) -> ProbeResponse {
     let passes = cluster.is_running();
     let body = if passes { "it runs\n" } else { "it has stopped\n" };

@@ -42,10 +42,19 @@ pub fn phase_changed(cluster: &Cluster) -> impl Future<Output = ()> + Send + use
     }
 }
 
+/// Returns whether the node is running, but its thread is not. This neither logs nor waits for that thread.
+fn is_blocked(cluster: &Cluster) -> bool {
+    let core = &cluster.node().core;
+    core.pulse.is_blocked(&core.clock) && !core.is_stopped()
+}
+
 /// Returns the same as [`Cluster::readiness`], but does not end the application's startup. If
 /// `awaits_startup` is set, the replica is not ready until that startup is over. This runs the pending checks, and logs
 /// the progress.
 pub fn readiness(cluster: &Cluster, awaits_startup: bool) -> Readiness {
+    if is_blocked(cluster) {
+        return Readiness::Blocked;
+    }
     let phase = cluster.node().phase();
     if phase == Phase::Stopped {
         return Readiness::Stopped;
@@ -74,6 +83,13 @@ pub fn readiness(cluster: &Cluster, awaits_startup: bool) -> Readiness {
     if awaited.is_empty() { Readiness::Ready } else { Readiness::Waiting(awaited) }
 }
 
+/// Records that the application or its platform checks the readiness. That needs a lock, which a blocked thread may hold.
+pub(super) fn note_check(cluster: &Cluster) {
+    if !is_blocked(cluster) {
+        cluster.node().joining.attempts.note_readiness_check();
+    }
+}
+
 /// Logs once that the replica is ready, and once what it waits for if its start is slow.
 fn log_progress(cluster: &Cluster, phase: Phase, awaited: &[String]) {
     let mut progress = lock(&cluster.node().checks.progress);
@@ -86,7 +102,7 @@ fn log_progress(cluster: &Cluster, phase: Phase, awaited: &[String]) {
         if phase != Phase::Starting {
             *progress = CheckProgress::WasReady;
             let uptime = Duration::from_millis(cluster.node().core.clock.read());
-            tracing::info!(node = cluster.view().local().name(), after = ?uptime, "this replica is ready");
+            tracing::info!(node = %cluster.view().local().name(), after = ?uptime, "this replica is ready");
         }
         return;
     }
@@ -97,7 +113,7 @@ fn log_progress(cluster: &Cluster, phase: Phase, awaited: &[String]) {
             *progress = CheckProgress::Slow;
             let waiting_for = awaited.join(", ");
             tracing::info!(
-                node = cluster.view().local().name(),
+                node = %cluster.view().local().name(),
                 waiting_for,
                 "this replica is not ready yet"
             );
@@ -181,7 +197,7 @@ fn start_polling(cluster: &Cluster) {
     // Otherwise the poller gets its own thread, because a check must not stall the node.
     let started = thread::start("readiness", || poller.run());
     if let Err(error) = started {
-        tracing::error!(node = cluster.view().local().name(), %error, "cannot start a thread for the readiness checks");
+        tracing::error!(node = %cluster.view().local().name(), %error, "cannot start a thread for the readiness checks");
     }
 }
 
@@ -199,7 +215,7 @@ impl Poller {
             Ok(is_pending) => is_pending.then_some(POLL_INTERVAL),
             Err(panic) => {
                 let error = panic_error(panic);
-                tracing::error!(node = cluster.view().local().name(), error, "a readiness check panicked");
+                tracing::error!(node = %cluster.view().local().name(), error, "a readiness check panicked");
                 Some(PANIC_BACKOFF)
             }
         }

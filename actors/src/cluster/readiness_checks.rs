@@ -93,6 +93,6 @@ impl ReadinessChecks {
             let has_passed = |check: &ReadinessCheck| passed.iter().any(|other| other.is(check));
             lock(&self.pending).retain(|check| !has_passed(check));
         }
-        failed.iter().map(|check| check.description().to_owned()).collect()
+        failed.iter().map(ReadinessCheck::describe_failure).collect()
     }
 }

@@ -9,6 +9,10 @@ use std::time::Duration;
 /// pause between two searches, and the search period.
 pub const START_PERIOD: Duration = Duration::from_secs(60);
 
+/// The remedy for a lookup that has failed without saying that the name does not exist.
+pub const DNS_ADVICE: &str =
+    "Check the DNS servers of that replica, and the network to them. Leave the seeds as they are.";
+
 /// Whether a node is in its cluster, and if not, why not.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JoinHealth {
@@ -35,6 +39,8 @@ pub enum JoinHealth {
     Unreachable,
     /// A seed's name does not exist, and no other seed lists the node.
     NotInDns,
+    /// The lookup of a seed's name has failed, so it is unknown which replicas are running.
+    DnsFails,
     /// Too few seeds respond. Contains the addresses that have failed.
     SeedsDown(Vec<SocketAddr>),
     /// The node is alone, because its peers are dead.
@@ -92,6 +98,7 @@ impl JoinHealth {
                  (`publishNotReadyAddresses: true` in Kubernetes). For a cluster without these seeds, run \
                  `memberlist bootstrap` (or start once with MEMBERLIST_BOOTSTRAP=true).",
             ),
+            Self::DnsFails => Some(DNS_ADVICE),
             Self::SeedsDown(_) => Some(
                 "If replicas are running at the seeds, check the firewall and the port. If they are gone for good, \
                  remove them from the seeds (`kubectl delete pod --force` for a pod on a lost machine), or run \

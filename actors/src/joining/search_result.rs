@@ -31,6 +31,8 @@ pub(crate) struct SearchResult {
     pub(super) unknown_names: usize,
     /// The number of other seeds whose addresses could not be determined.
     pub(super) unresolved_seeds: usize,
+    /// Whether a lookup has failed although its name may exist.
+    pub(super) has_dns_failure: bool,
 }
 
 impl SearchResult {
@@ -44,6 +46,7 @@ impl SearchResult {
             may_lag: false,
             unknown_names: 0,
             unresolved_seeds: 0,
+            has_dns_failure: false,
         }
     }
 
@@ -60,7 +63,10 @@ impl SearchResult {
         match outcome {
             Ok(addrs) => self.listed_addrs.extend(addrs.iter().copied()),
             Err(failure) if failure.is_absent => self.unknown_names += 1,
-            Err(_) => self.unresolved_seeds += 1,
+            Err(_) => {
+                self.unresolved_seeds += 1;
+                self.has_dns_failure = true;
+            }
         }
     }
 

@@ -41,6 +41,8 @@ pub enum Readiness {
     ShuttingDown,
     /// The node has stopped.
     Stopped,
+    /// The node's thread has not run for 30 s, for example because a write to the log is blocked.
+    Blocked,
 }
 
 impl Readiness {
@@ -58,6 +60,7 @@ impl fmt::Display for Readiness {
             Self::Waiting(checks) => write!(f, "waiting for {}", checks.join(", ")),
             Self::ShuttingDown => f.write_str("shutting down"),
             Self::Stopped => f.write_str("stopped"),
+            Self::Blocked => f.write_str("the node's thread is blocked"),
         }
     }
 }
@@ -76,6 +79,8 @@ impl fmt::Display for Readiness {
 pub struct ReadinessCheck {
     description: Arc<str>,
     condition: Arc<dyn Fn() -> bool + Send + Sync>,
+    /// Describes why the check fails at the moment, if that is known.
+    obstacle: Arc<dyn Fn() -> Option<String> + Send + Sync>,
     /// Whether the check waits for work that only an eligible replica gets.
     pub(crate) needs_work: bool,
 }
@@ -84,6 +89,14 @@ pub struct ReadinessCheck {
 /// check, and the check runs only after the startup has ended and all other checks have passed.
 pub fn needing_work(check: ReadinessCheck) -> ReadinessCheck {
     ReadinessCheck { needs_work: true, ..check }
+}
+
+/// Lets a failing check name its current obstacle, which then follows the description in parentheses.
+pub fn with_obstacle(
+    check: ReadinessCheck,
+    obstacle: impl Fn() -> Option<String> + Send + Sync + 'static,
+) -> ReadinessCheck {
+    ReadinessCheck { obstacle: Arc::new(obstacle), ..check }
 }
 
 impl ReadinessCheck {
@@ -95,7 +108,12 @@ impl ReadinessCheck {
     /// The node owns the check, so capture a [`WeakCluster`](crate::WeakCluster) rather than a `Cluster`.
     pub fn new(description: impl Into<String>, condition: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         let description: String = description.into();
-        Self { description: description.into(), condition: Arc::new(condition), needs_work: false }
+        Self {
+            description: description.into(),
+            condition: Arc::new(condition),
+            obstacle: Arc::new(|| None),
+            needs_work: false,
+        }
     }
 
     /// Returns whether the condition is true now.
@@ -105,6 +123,13 @@ impl ReadinessCheck {
 
     pub(crate) fn description(&self) -> &str {
         &self.description
+    }
+
+    pub(crate) fn describe_failure(&self) -> String {
+        match (self.obstacle)() {
+            Some(obstacle) => format!("{} ({obstacle})", self.description),
+            None => self.description.to_string(),
+        }
     }
 
     /// Returns whether `self` and `other` are clones of the same check.

@@ -12,6 +12,7 @@ pub(crate) mod intake;
 pub(crate) mod last_contact;
 pub(crate) mod latest;
 pub(crate) mod logs;
+mod pulse;
 pub(crate) mod refused_peers;
 pub(crate) mod restarts;
 pub(crate) mod rewritten_sources;
@@ -80,6 +81,7 @@ pub(crate) struct Core {
     pub(crate) trace_hook: Option<AssertUnwindSafe<Box<dyn TraceHook>>>,
     pub(crate) link_observer: AssertUnwindSafe<OnceLock<Box<dyn LinkObserver>>>,
     pub(crate) clock: NodeClock,
+    pub(crate) pulse: pulse::Pulse,
     /// The timers that enforce the timeouts of API calls.
     pub(crate) timers: Timers,
     /// The time of the last contact with any peer.
@@ -124,6 +126,7 @@ impl Core {
             trace_hook: None,
             link_observer: AssertUnwindSafe::default(),
             clock: NodeClock::start(),
+            pulse: pulse::Pulse::default(),
             timers,
             contact: ContactClock::new(time_of_day),
             node_events: Publisher::default(),

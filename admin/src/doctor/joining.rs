@@ -6,7 +6,9 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use actix_memberlist::internal::{JoinHealth, OddSide, absent_seeds, is_only_seed, is_stopping, lacks_seeds};
+use actix_memberlist::internal::{
+    DNS_ADVICE, JoinHealth, OddSide, absent_seeds, has_dns_failure, is_only_seed, is_stopping, lacks_seeds,
+};
 use actix_memberlist::{Cluster, MemberState, View};
 
 use super::finding::{Finding, Kind, Located, finding, first_few, list_names, names_with_verb};
@@ -26,7 +28,9 @@ pub(super) fn failure(node: &Cluster, health: &JoinHealth) -> Option<Finding> {
             return Some(describe_mismatch(*odd_side, &view, &seed_names, why));
         }
         JoinHealth::Left | JoinHealth::Unreachable | JoinHealth::NameTaken => vec![view.local().name()],
-        JoinHealth::Refused | JoinHealth::NotInDns | JoinHealth::SeedsDown(_) => own_side(&view),
+        JoinHealth::Refused | JoinHealth::NotInDns | JoinHealth::DnsFails | JoinHealth::SeedsDown(_) => {
+            own_side(&view)
+        }
     };
 
     let mut text = format!("{} {}", names_with_verb(&culprits, "is", "are"), node.join_state());
@@ -62,7 +66,9 @@ pub(super) fn outvoted(
     let were_all_members = refused.iter().all(|name| view.get(name).is_some());
     let odd_side = match health {
         // The node has not joined, so its side has size 1. It ties with one refused peer, and loses against several.
-        JoinHealth::Starting | JoinHealth::SeedsDown(_) => OddSide::by_size(1, refused.len()),
+        JoinHealth::Starting | JoinHealth::DnsFails | JoinHealth::SeedsDown(_) => {
+            OddSide::by_size(1, refused.len())
+        }
         // Several former peers look dead but are running, so it is probably this node whose settings differ.
         JoinHealth::PeersDead if are_several_refused && were_all_members => OddSide::Own,
         // A node without other seeds is healthy whatever its settings are, so either side may be right.
@@ -135,7 +141,7 @@ pub(super) fn keep_one_cause(findings: &mut Vec<Located>) {
         .max_by_key(|finding| finding.involves.len());
     let Some(cause) = largest_mismatch.cloned() else { return };
 
-    findings.retain(|Located { node, finding }| {
+    findings.retain(|Located { node, finding, .. }| {
         // `involves` lists the group, which is the side that has reported the mismatch.
         let is_from_group = cause.involves.contains(node);
         if !is_from_group {
@@ -172,6 +178,10 @@ pub(super) fn hints(node: &Cluster) -> Vec<Finding> {
     };
 
     let hints = absent_seeds(node).into_iter().filter(|seed| !is_explained(seed)).map(|seed| {
+        if has_dns_failure(node) && seed.parse::<SocketAddr>().is_err() {
+            return finding(Kind::AbsentSeed, format!("cannot look up the seed {seed}"))
+                .with_advice(DNS_ADVICE);
+        }
         let text = format!("{seed} is a seed, but has not joined");
         finding(Kind::AbsentSeed, text).blaming(&[&seed])
     });

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix_memberlist::internal::{encode_message, needing_work};
+use actix_memberlist::internal::{encode_message, needing_work, with_obstacle};
 use actix_memberlist::{AskError, NodeId, PeerMessage, ReadinessCheck};
 use ecow::EcoString;
 use tokio::time::Instant;
@@ -104,9 +104,10 @@ impl Keyed {
 /// as the node could host keys. If the handle came from [`Services::keys`], the check passes as soon as any
 /// host is known.
 ///
-/// With `keep_state`, the check does not pass while a new host cannot read most of the states that it samples from its
-/// peers. The replica then leaves all keys, singletons and jobs to its peers.
-/// [`accept_unreadable_states`](actix_memberlist::ClusterBuilder::accept_unreadable_states) overrides that.
+/// The check does not pass while a new host is cut off from a replica that has keys, and then names that replica. With
+/// `keep_state`, it also does not pass while a new host cannot read most of the states that it samples from its peers.
+/// In both cases, the replica leaves all keys, singletons and jobs to its peers.
+/// [`accept_unreadable_states`](actix_memberlist::ClusterBuilder::accept_unreadable_states) overrides the second case.
 impl From<&Keyed> for ReadinessCheck {
     fn from(keyed: &Keyed) -> Self {
         let route = keyed.route.clone();
@@ -118,17 +119,21 @@ impl From<&Keyed> for ReadinessCheck {
 
         // While a startup hold returns true, the replica leaves its work to its peers. The check owns the hold,
         // so a replica that has become ready keeps its work.
-        let sampling_host = host.clone();
-        let cannot_read_states: Arc<StartupHold> = Arc::new(move || sampling_host.stats().cannot_read_states);
-        add_hold(&route.inner, &cannot_read_states);
+        let held_host = host.clone();
+        let is_held: Arc<StartupHold> =
+            Arc::new(move || held_host.stats().cannot_read_states || !held_host.blocked_peers().is_empty());
+        add_hold(&route.inner, &is_held);
+
+        let blocked_host = host.clone();
+        let obstacle = move || Some(format!("no connection with {}", blocked_host.blocked_peers().first()?));
 
         let check = Self::new(description, move || {
             let stats = host.stats();
             // The statistics may date from before the replica became eligible.
             let awaits_share = stats.is_standing_by && is_eligible(&route.inner);
-            stats.is_ready && !awaits_share && !cannot_read_states()
+            stats.is_ready && !awaits_share && !is_held()
         });
-        needing_work(check)
+        needing_work(with_obstacle(check, obstacle))
     }
 }
 

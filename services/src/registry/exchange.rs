@@ -40,6 +40,7 @@ use super::state::State;
 mod broadcast;
 mod known;
 mod past_claims;
+mod path_test;
 #[cfg(test)]
 pub(crate) mod released;
 mod upkeep;
@@ -47,6 +48,7 @@ mod upkeep;
 use self::broadcast::{Changes, announce_if_missed, broadcast_changes};
 pub use self::known::NotKnown;
 use self::past_claims::PullClaims;
+pub(crate) use self::path_test::test_path;
 use self::upkeep::yield_if_many;
 
 /// The interval between two ticks, in which the replication actor does its periodic work.
@@ -171,6 +173,7 @@ fn subscribe(node: &Cluster, exchange: &Addr<Exchange>) -> Result<(), Stopped> {
     library.serve_from::<Changes>(exchange.clone().recipient())?.detach();
     library.serve::<Pull>(exchange.clone().recipient())?.detach();
     library.serve_from::<known::HasChanges>(exchange.clone().recipient())?.detach();
+    library.serve_from::<path_test::PathTest>(exchange.clone().recipient())?.detach();
     library.serve::<PullClaims>(exchange.clone().recipient())?.detach();
     library.serve::<OpenFor>(exchange.clone().recipient())?.detach();
 

@@ -162,7 +162,7 @@ impl LossLog {
     fn log(&self, category: &'static str, cause: &dyn Display) {
         let Some(left_out) = self.limiter.allow(category, now()) else { return };
         tracing::warn!(
-            node = self.node.name(),
+            node = %self.node.name(),
             name = %self.name,
             kind = self.kind,
             left_out,

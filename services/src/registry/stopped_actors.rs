@@ -30,7 +30,7 @@ impl StoppedActors {
     pub(crate) fn log(&self, entry: &Entry) {
         let Some(left_out) = self.limiter.allow("stopped", now()) else { return };
         tracing::info!(
-            node = entry.node().name(),
+            node = %entry.node().name(),
             name = %entry.name(),
             kind = entry.kind(),
             left_out,

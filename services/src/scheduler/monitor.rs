@@ -179,7 +179,7 @@ impl Monitor {
             let clock = display(now);
             tracing::warn!(
                 name: LogCause::JobRecord.event_name(),
-                node = self.node.name(),
+                node = %self.node.name(),
                 name = &*self.name,
                 %record,
                 %clock,

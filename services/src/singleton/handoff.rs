@@ -68,7 +68,7 @@ impl Handoff {
 
         if is_late {
             tracing::warn!(
-                node = entry.node().name(),
+                node = %entry.node().name(),
                 name = entry.name(),
                 timeout = ?MOVE_TIMEOUT,
                 "a singleton actor has not finished in time; its successor may start before it stops"

@@ -209,7 +209,7 @@ impl SingletonRuns {
         match outcome {
             Ok(result) => {
                 tracing::warn!(
-                    node,
+                    %node,
                     name,
                     "singleton job has returned; this replica is no longer a standby for it"
                 );
@@ -217,7 +217,7 @@ impl SingletonRuns {
             }
             Err(error) => {
                 let retry_in = self.backoff.restart_delay(now() - began);
-                tracing::error!(node, name, error, ?retry_in, "job panicked");
+                tracing::error!(%node, name, error, ?retry_in, "job panicked");
                 Err(retry_in)
             }
         }

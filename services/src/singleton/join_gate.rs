@@ -35,18 +35,18 @@ impl JoinGate {
 fn log_decision(decision: Decision, node: &str, name: &str, state: &JoinState) {
     match (decision, state) {
         (Decision::Found(_), _) | (_, JoinState::Unreachable { .. } | JoinState::Left) => {
-            tracing::info!(node, name, "taking no work because this node is not a member");
+            tracing::info!(%node, name, "taking no work because this node is not a member");
         }
-        (Decision::Searching, _) => tracing::info!(node, name, "taking no work until this node has joined"),
+        (Decision::Searching, _) => tracing::info!(%node, name, "taking no work until this node has joined"),
         (Decision::Refused, _) => {
             tracing::warn!(
-                name: LogCause::Joining.event_name(), node, name, error = %state,
+                name: LogCause::Joining.event_name(), %node, name, error = %state,
                 "taking no work because a seed refuses this node or its peers"
             );
         }
         (Decision::GaveUp, _) => {
             tracing::warn!(
-                node,
+                %node,
                 name,
                 "taking work although no seed is reachable, or too few are; another node may do the same work"
             );

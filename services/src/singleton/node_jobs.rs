@@ -84,7 +84,7 @@ impl NodeSingletons {
         if !have_all_ended {
             let jobs = self.running.receiver_count();
             tracing::warn!(
-                node = node.name(),
+                node = %node.name(),
                 jobs,
                 "leaving while a job is blocked; its successor may start before it stops"
             );

@@ -146,15 +146,15 @@ impl Watchdog {
             && let Some(inner) = self.inner.upgrade()
         {
             inner.end(number, Ended::Stopped);
-            tracing::error!(node, name, "the thread of a job is blocked; leaving the job to other nodes");
+            tracing::error!(%node, name, "the thread of a job is blocked; leaving the job to other nodes");
         } else if ticks == MOVE_AFTER_TICKS && !may_move {
             tracing::warn!(
-                node,
+                %node,
                 name,
                 "the thread of a job is blocked during a run; drain this node to move the job"
             );
         } else if ticks == MOVE_AFTER_TICKS {
-            tracing::error!(node, name, "the thread of a job is blocked, and no other node can take over");
+            tracing::error!(%node, name, "the thread of a job is blocked, and no other node can take over");
         }
     }
 }

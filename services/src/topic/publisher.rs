@@ -103,7 +103,7 @@ impl PublisherState {
         tracing::warn!(
             %topic,
             kind,
-            %node,
+            peer = %node,
             theirs = %expected_kind,
             nodes = self.other_kinds.len(),
             "subscribers expect a different KIND and do not receive the published messages"

@@ -6,6 +6,7 @@ mod busy_keys;
 mod campaign;
 mod conflicts;
 mod eligibility;
+mod half_connected;
 mod harness;
 mod jobs;
 mod kept_states;

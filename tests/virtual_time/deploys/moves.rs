@@ -166,17 +166,11 @@ fn hosts_that_cannot_reach_each_other_are_both_named() {
                 join_all((0..50).map(|key| hosts[0].at(&key.to_string()).ask(&Task::Count, secs(1)))).await;
             }
             sleep(secs(40)).await;
-            let names_both = |line: &memberlist_tests::log::Line| {
-                let line = format!("{} {}", line.text, line.fields);
-                line.contains("replica-1") && line.contains("replica-3")
-            };
-            // Fenced slots open when the lease expires, and their states are lost.
-            let words = if lease_store.is_some() {
-                "states of keyed actors were lost"
-            } else {
-                "waiting for their previous host"
-            };
-            assert!(log.with(words).iter().any(names_both), "{:?}", log.with("keyed actors"));
+            let lines = log.with("takes no keys until");
+            let names_both =
+                |fields: &str| fields.contains("node=replica-3") && fields.contains("peer=replica-1");
+            assert!(lines.iter().any(|line| names_both(&line.fields)), "{lines:?}");
+            assert_eq!(log.with("states of keyed actors were lost").len(), 0);
         });
     }
 }

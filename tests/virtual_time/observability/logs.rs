@@ -256,7 +256,7 @@ fn registered_actor_that_stops_is_logged_and_a_withdrawn_one_is_not() {
         assert!(panicked.len() == 1 && panicked[0].fields.contains("name=\"cache\""), "{panicked:?}");
         let stopped = log.with("registered actor stopped");
         assert_eq!(stopped.len(), 1, "{stopped:?}");
-        let (line, fields) = (&stopped[0], ["node=\"n001\"", "name=cache ", "kind=\"order/1\""]);
+        let (line, fields) = (&stopped[0], ["node=n001", "name=cache ", "kind=\"order/1\""]);
         assert!(fields.iter().all(|field| line.fields.contains(field)), "{line:?}");
         assert_eq!(line.level, Level::INFO);
     });

@@ -115,7 +115,7 @@ fn recipient_of_a_name_logs_lost_messages_with_kind_name_and_reason() {
             }
             lose(&recipient, message, waits).await;
             let lost = log.with("message to a named `Recipient`");
-            assert_logged(&lost, &["kind=\"job/1\"", &format!("name={name} "), "node=\"n000\""], why);
+            assert_logged(&lost, &["kind=\"job/1\"", &format!("name={name} "), "node=n000"], why);
             if name != "silent" {
                 sleep(secs(61)).await;
                 lose(&recipient, message, waits).await;

@@ -2,7 +2,7 @@
 
 use actix::prelude::*;
 use actix_memberlist::{Cluster, PeerMessage, SharedMap};
-use actix_memberlist_services::{Keyed, Services};
+use actix_memberlist_services::{Keyed, MemoryLeaseStore, Services};
 use serde::{Deserialize, Serialize};
 
 pub struct Application {
@@ -11,9 +11,13 @@ pub struct Application {
 }
 
 impl Application {
-    pub async fn start(node: Cluster, keeps_state: bool) -> Self {
+    pub async fn start(node: Cluster, keeps_state: bool, leases: Option<MemoryLeaseStore>) -> Self {
         let services = Services::start(&node).await.unwrap();
-        let mut carts = services.keyed("cart", async |_| Ok(Cart::default())).handles::<AddItem>();
+        let mut carts = match leases {
+            Some(leases) => services.fenced(leases).keyed("cart", async |_, _| Ok(Cart::default())),
+            None => services.keyed("cart", async |_| Ok(Cart::default())),
+        };
+        carts = carts.handles::<AddItem>();
         if keeps_state {
             carts = carts.keep_state();
         }
@@ -37,7 +41,7 @@ impl Actor for Cart {
 }
 
 #[derive(Message, Serialize, Deserialize)]
-#[rtype(result = "()")]
+#[rtype(result = "usize")]
 pub struct AddItem;
 
 impl PeerMessage for AddItem {
@@ -45,9 +49,10 @@ impl PeerMessage for AddItem {
 }
 
 impl Handler<AddItem> for Cart {
-    type Result = ();
+    type Result = usize;
 
-    fn handle(&mut self, _: AddItem, _: &mut Context<Self>) {
+    fn handle(&mut self, _: AddItem, _: &mut Context<Self>) -> usize {
         self.items += 1;
+        self.items
     }
 }

@@ -9,6 +9,7 @@ use actix_memberlist::internal::builder_from_variables;
 use actix_memberlist::store::MemoryStore;
 use actix_memberlist::testing::memory::{Link, MemoryNetwork};
 use actix_memberlist::{ClusterBuilder, Key};
+use actix_memberlist_services::MemoryLeaseStore;
 use futures_util::future::join_all;
 use memberlist_protocol::snapshot::Snapshot;
 use memberlist_tests::addr;
@@ -35,6 +36,7 @@ pub struct Campaign {
     pub replicas: Vec<Replica>,
     pub firewalls: OneWayNetwork,
     network: MemoryNetwork,
+    leases: MemoryLeaseStore,
     rejoin_files: BTreeMap<usize, MemoryStore>,
     /// The number of hosts that have been used.
     hosts: usize,
@@ -54,6 +56,7 @@ impl Campaign {
             replicas: Vec::new(),
             firewalls: OneWayNetwork::new(&network),
             network,
+            leases: MemoryLeaseStore::default(),
             rejoin_files: BTreeMap::new(),
             hosts: plan.replicas + plan.dead_addresses,
             findings: Findings::default(),
@@ -132,7 +135,8 @@ impl Campaign {
         replica.is_ready();
         replica.start_jobs(self.occurrences.clone());
         if self.plan.has_work {
-            replica.start_application(self.plan.keeps_state);
+            let leases = self.plan.is_fenced.then(|| self.leases.clone());
+            replica.start_application(self.plan.keeps_state, leases);
         }
         self.replicas.push(replica);
     }

@@ -47,6 +47,8 @@ pub enum Check {
     StaysReady,
     /// The healthy replicas serve every key, run each singleton once, and sync the map.
     Works,
+    /// A new replica that is cut off from an old one has no keys, and the old replicas keep serving all of them.
+    CutHurtsNoKey,
 }
 
 /// The first violation ends a run.

@@ -30,6 +30,7 @@ impl Campaign {
             Episode::PartialReturn(count, start) => self.return_partially(count, start).await?,
             Episode::DnsChange(outage) => self.disturb_dns(outage).await?,
             Episode::EmptySeeds(count) => self.start_without_seeds(count).await?,
+            Episode::HalfConnected(cut) => self.start_half_connected(cut).await?,
             Episode::BadRelease(release) => self.roll_out(release).await?,
         }
 

@@ -1,8 +1,8 @@
 //! A randomized campaign for starts and readiness.
 //!
 //! Each seed draws a deployment, its first start, and one or two further episodes (`plan.rs`): restarts, DNS
-//! faults, and releases with a wrong setting or firewall. A deployment has the traits of real platforms: DNS that lags
-//! and caches missing names, `/etc/hosts`, empty variables, and lost pods that stay listed.
+//! faults, releases with a wrong setting or firewall, and a new replica that is cut off from some of the old ones. A
+//! deployment has the traits of real platforms: DNS that lags and caches missing names, `/etc/hosts`, empty variables, and lost pods that stay listed.
 //!
 //! Every replica has a scheduled job, a singleton task and a singleton actor. The campaign probes it ten times a second
 //! from its start, and checks the properties in [`checks::Check`]. `rules.rs` derives the expected results from the
@@ -34,6 +34,7 @@ mod campaign;
 mod checks;
 mod dns;
 mod episodes;
+mod half_connected;
 mod jobs;
 mod plan;
 mod replica;
@@ -59,6 +60,8 @@ fn replicas_are_ready_only_in_their_cluster_under_random_starts_and_faults() {
             "empty seeds",
             "refused replicas",
             "undialable replicas",
+            "cuts with fencing",
+            "cuts without fencing",
             "bootstraps",
             "audits of work",
         ],

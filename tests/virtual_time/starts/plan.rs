@@ -30,6 +30,7 @@ pub struct Plan {
     /// Whether the replicas have keyed actors and a shared map, in addition to their jobs.
     pub has_work: bool,
     pub keeps_state: bool,
+    pub is_fenced: bool,
     pub first_start: Start,
 }
 
@@ -55,6 +56,24 @@ pub enum Episode {
     BadRelease(BadRelease),
     /// This number of further replicas starts with an empty `MEMBERLIST_JOIN`.
     EmptySeeds(usize),
+    HalfConnected(Cut),
+}
+
+/// A firewall between a new replica and some of the old replicas.
+#[derive(Clone, Copy, Debug)]
+pub struct Cut {
+    /// One bit for each old replica, which is set if the firewall applies to it.
+    pub old_replicas: u8,
+    /// The direction that is blocked at the new replica. `None` blocks both.
+    pub only: Option<Blocked>,
+    pub ending: Ending,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ending {
+    Repair,
+    Rollback,
+    Kill,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -95,6 +114,8 @@ pub enum Defect {
     /// The broken replicas reach only each other.
     Partition,
     Firewall(Blocked),
+    /// See [`Cut`].
+    HalfConnected,
 }
 
 /// An event while broken replicas are running.
@@ -132,8 +153,14 @@ pub enum DnsFault {
 /// The steps are the episodes that follow the first start.
 pub fn draw(seed: u64) -> Script<Plan, Episode> {
     let mut rng = Rng::seed_from_u64(seed);
-    let plan = Plan::draw(&mut rng);
-    let steps = plan.draw_episodes(&mut rng);
+    let mut plan = Plan::draw(&mut rng);
+    let mut steps = plan.draw_episodes(&mut rng);
+
+    // Only keyed actors show the effects of a cut.
+    if plan.replicas > 1 && rng.random_ratio(1, 6) {
+        plan = Plan { has_work: true, is_fenced: rng.random(), ..plan };
+        steps = vec![Episode::HalfConnected(Cut::draw(&mut rng, plan.replicas))];
+    }
     Script { seed, plan, steps, rng }
 }
 
@@ -158,6 +185,7 @@ impl Plan {
             has_rejoin_files: rng.random_ratio(1, 3),
             has_work: rng.random_ratio(1, 5),
             keeps_state: rng.random_ratio(1, 3),
+            is_fenced: false,
             first_start: Start::default(),
         };
         if plan.has_dns() && rng.random_ratio(2, 5) {
@@ -260,6 +288,16 @@ impl Defect {
 
     pub fn is_refused(self) -> bool {
         matches!(self, Self::WrongKey | Self::NoKey | Self::WrongLabel)
+    }
+}
+
+impl Cut {
+    fn draw(rng: &mut Rng, replicas: usize) -> Self {
+        Self {
+            old_replicas: rng.random_range(1..1 << replicas),
+            only: pick(rng, &[None, Some(Blocked::Inbound), Some(Blocked::Outbound)]),
+            ending: pick(rng, &[Ending::Repair, Ending::Rollback, Ending::Kill]),
+        }
     }
 }
 

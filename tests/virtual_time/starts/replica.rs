@@ -6,6 +6,7 @@ use std::rc::Rc;
 
 use actix_memberlist::testing::TaskSet;
 use actix_memberlist::{Cluster, ClusterBuilder};
+use actix_memberlist_services::MemoryLeaseStore;
 use memberlist_tests::secs;
 use tokio::time::Instant;
 
@@ -55,8 +56,8 @@ impl Replica {
         self.tasks.spawn(self.jobs.clone().run(self.node.clone(), self.host, occurrences));
     }
 
-    pub fn start_application(&self, keeps_state: bool) {
-        let startup = Application::start(self.node.clone(), keeps_state);
+    pub fn start_application(&self, keeps_state: bool, leases: Option<MemoryLeaseStore>) {
+        let startup = Application::start(self.node.clone(), keeps_state, leases);
         let application = self.application.clone();
         self.tasks.spawn(async move { _ = application.set(startup.await) });
     }

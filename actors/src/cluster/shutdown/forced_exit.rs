@@ -35,7 +35,7 @@ pub(super) async fn exit_after_unfinished_startup(cluster: WeakCluster, controls
     sleep(EXIT_TIMEOUT).await;
 
     tracing::error!(
-        node = cluster.view().local().name(),
+        node = %cluster.view().local().name(),
         "exiting, because the process was asked to stop before its startup had succeeded, and is still running"
     );
     process::exit(1);

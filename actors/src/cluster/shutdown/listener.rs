@@ -91,7 +91,7 @@ impl GracefulShutdown {
         };
         let adopted = bound.and_then(|listener| {
             let addr = listener.local_addr()?;
-            tracing::info!(node = self.cluster.view().local().name(), %addr, "serving HTTP");
+            tracing::info!(node = %self.cluster.view().local().name(), %addr, "serving HTTP");
             adopt(listener)
         });
 

@@ -345,7 +345,7 @@ fn begin(cluster: &Cluster) -> Instant {
         return start.began_at;
     }
 
-    tracing::info!(node = cluster.view().local().name(), "graceful shutdown has begun");
+    tracing::info!(node = %cluster.view().local().name(), "graceful shutdown has begun");
     now()
 }
 

@@ -31,6 +31,8 @@ impl GracefulShutdown {
         startup: impl IntoFuture<Output = Result<T, E>>,
     ) -> Result<T, E> {
         let _running = self.enter_startup();
+        let attempts = &self.cluster.node().joining.attempts;
+        attempts.note_startup_begun();
 
         // The startup and its result outlive the leave, because dropping their handles could cancel a running singleton.
         let mut startup = pin!(AssertUnwindSafe(startup.into_future()).catch_unwind());
@@ -47,11 +49,12 @@ impl GracefulShutdown {
         match outcome {
             Ok(Ok(value)) if !self.has_begun() => {
                 self.finish_startup();
+                attempts.note_startup_ended();
                 return Ok(value);
             }
             // The application sees the error only after the leave, which can take a while.
             Ok(Err(ref error)) if !self.has_begun() => {
-                tracing::warn!(node = self.cluster.view().local().name(), %error, "the startup failed");
+                tracing::warn!(node = %self.cluster.view().local().name(), %error, "the startup failed");
             }
             _ => {}
         }

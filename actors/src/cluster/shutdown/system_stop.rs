@@ -123,7 +123,7 @@ pub(super) async fn warn_if_system_has_stopped(cluster: &Cluster) {
     let is_running = system.arbiter().spawn(async {});
     if !is_running {
         tracing::warn!(
-            node = cluster.view().local().name(),
+            node = %cluster.view().local().name(),
             "the actix system stopped before the node had left, which ended the jobs and actors on its arbiters; \
              run actix-web with GracefulShutdown::serve_actix or serve_actix_servers"
         );

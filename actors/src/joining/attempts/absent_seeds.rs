@@ -38,12 +38,18 @@ impl Attempts {
 
         let failures = state.unexpected_failures(view, core.config.count_refusals);
         let overdue = state.absent_seeds.update(failures);
+        let has_dns_failure = state.has_dns_failure();
         drop(state);
 
         for (seed, error) in overdue {
+            let advice = if has_dns_failure && matches!(error, JoinError::Resolve(_)) {
+                "check the DNS servers"
+            } else {
+                "repair that replica, or remove it from the seeds"
+            };
             log!(
                 core, LogLine::SeedAbsent, warn, seed = %logs::name(&seed), error = %logs::text(error),
-                "a seed has been failing for {START_PERIOD:?}; repair that replica, or remove it from the seeds"
+                "a seed has been failing for {START_PERIOD:?}; {advice}"
             );
         }
     }
@@ -51,6 +57,11 @@ impl Attempts {
     /// Returns the seeds about which the node has warned, and which are still failing.
     pub(crate) fn absent_seeds(&self) -> Vec<String> {
         lock(&self.state).absent_seeds.reported.iter().cloned().collect()
+    }
+
+    /// Returns whether a lookup has failed in the latest search, although its name may exist.
+    pub(crate) fn has_dns_failure(&self) -> bool {
+        lock(&self.state).has_dns_failure()
     }
 
     /// Returns whether the seeds prove that none of a lone node's former peers is running. That requires that each dead

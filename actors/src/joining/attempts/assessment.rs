@@ -72,10 +72,19 @@ impl AttemptsState {
         // If the seeds include this node, its own name resolves, and an unknown name only means that a seed is down.
         let has_unknown_name = self.seed_results().any(|result| result.unknown_names > 0);
         let is_listed_as_seed = self.knowledge.has_contact(Contact::Own);
-        if has_unknown_name && !is_listed_as_seed { JoinHealth::NotInDns } else { self.seeds_down(core) }
+        let is_misspelt = has_unknown_name && !is_listed_as_seed && !self.has_dns_failure();
+        if is_misspelt { JoinHealth::NotInDns } else { self.seeds_down(core) }
+    }
+
+    pub(super) fn has_dns_failure(&self) -> bool {
+        self.seed_results().any(|result| result.has_dns_failure)
     }
 
     fn seeds_down(&self, core: &Core) -> JoinHealth {
+        if self.has_dns_failure() {
+            return JoinHealth::DnsFails;
+        }
+
         let failures = self.seed_results().flat_map(|result| result.failed_addrs(core.config.count_refusals));
         let distinct_addrs: SortedSet<_> = failures.map(|(addr, _)| addr).collect();
         JoinHealth::SeedsDown(distinct_addrs.iter().copied().collect())

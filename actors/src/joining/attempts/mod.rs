@@ -41,6 +41,10 @@ pub(crate) const SLOW_START_THRESHOLD: Duration = Duration::from_secs(5);
 /// period, so that the application's server can receive a readiness probe before the node gives up and takes work.
 const UNDECIDED_GROUP_TIME: Duration = Duration::from_secs(10);
 
+/// How long the application's startup counts as a reason for which no probe has arrived. The limit ends a startup that
+/// itself waits for work.
+const MAX_STARTUP_TIME: Duration = Duration::from_secs(120);
+
 /// The origin of a join. Each seed source is identified by its index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum JoinRequester {
@@ -92,6 +96,8 @@ struct AttemptsState {
     found_at: Option<Instant>,
     /// The decision at the time when the application or its platform first checked the readiness.
     decision_at_first_probe: Option<Decision>,
+    /// The end of the application's startup, or its limit while it runs. No probe can arrive before this time.
+    startup_end: Option<Instant>,
     absent_seeds: AbsentSeeds,
     history: JoinHistory,
 }
@@ -176,6 +182,20 @@ impl Attempts {
         }
     }
 
+    /// Records that the application's startup has begun. A node that already works without its cluster keeps that work.
+    pub(crate) fn note_startup_begun(&self) {
+        let mut state = self.lock_and_decide();
+        if state.decision != Decision::GaveUp {
+            state.startup_end = Some(now() + MAX_STARTUP_TIME);
+        }
+    }
+
+    pub(crate) fn note_startup_ended(&self) {
+        if let Some(startup_end) = &mut lock(&self.state).startup_end {
+            *startup_end = now().min(*startup_end);
+        }
+    }
+
     pub(crate) fn is_probed(&self) -> bool {
         lock(&self.state).decision_at_first_probe.is_some()
     }
@@ -184,8 +204,12 @@ impl Attempts {
     /// find its cluster. `has_pending_checks` is true if the node's other readiness checks block such work.
     pub(crate) fn is_barred_from_work(&self, has_pending_checks: bool) -> bool {
         let state = self.lock_and_decide();
-        // A node that was never probed is not barred.
-        let Some(decision_at_first_probe) = state.decision_at_first_probe else { return false };
+        // A node that was never probed is barred only until its platform has had the time to probe it.
+        let expects_probe = state.startup_end.is_some_and(|startup_end| now() < startup_end + SEARCH_PERIOD);
+        if state.decision_at_first_probe.is_none() && !expects_probe {
+            return false;
+        }
+
         match state.decision {
             // A node that relies on its rejoin file may be cut off. Until it joins a peer, it works only if its other
             // checks pass, such as those of its shared values.
@@ -193,7 +217,7 @@ impl Attempts {
             Decision::Found(_) => false,
             // The node has not found its cluster, which bars it. The exception is a node without seeds that was ready
             // at the first probe, and has lost that decision through a failed explicit join. It keeps its work.
-            _ => !decision_at_first_probe.is_found(),
+            _ => !state.decision_at_first_probe.is_some_and(Decision::is_found),
         }
     }
 

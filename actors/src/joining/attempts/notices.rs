@@ -49,7 +49,7 @@ impl Notice {
                 None => Self::Searching,
             },
             JoinHealth::NotInDns => Self::NotInDns,
-            JoinHealth::SeedsDown(_) => Self::MayBeCutOff,
+            JoinHealth::SeedsDown(_) | JoinHealth::DnsFails => Self::MayBeCutOff,
             JoinHealth::Mismatch { odd_side, .. } => Self::Refused(Some(*odd_side)),
             JoinHealth::NameTaken | JoinHealth::Refused => Self::Refused(None),
             // These have log lines of their own.

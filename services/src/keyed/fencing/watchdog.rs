@@ -102,7 +102,7 @@ pub(crate) async fn watchdog(
             presence.revoke_as_hung();
             let with_or_without = if states.is_some() { "without" } else { "with" };
             tracing::error!(
-                node,
+                %node,
                 name,
                 ?limit,
                 states,
@@ -111,7 +111,7 @@ pub(crate) async fn watchdog(
         } else if has_just_reached_limit {
             // No host can take over, so this host stays. The block is logged only once.
             tracing::error!(
-                node,
+                %node,
                 name,
                 ?limit,
                 "the thread of keyed actors is blocked, and no other node hosts them"
@@ -119,7 +119,7 @@ pub(crate) async fn watchdog(
         } else if delays_handoff {
             presence.withdraw_offer();
             tracing::warn!(
-                node,
+                %node,
                 name,
                 "the thread of keyed actors is blocked; a leaving host skips this node"
             );

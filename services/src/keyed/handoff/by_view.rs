@@ -127,18 +127,21 @@ impl ByView {
         // A discovered host without an offer is usually just starting, and owns nothing. But if this host is new or
         // was alone, it may also be a leaving host that still holds states.
         let asks_hosts_without_offer = self.is_new(now) || before.all.len() <= 1;
-        let discovered: Vec<_> = hosts
+        let (owners, others): (Vec<_>, Vec<_>) = hosts
             .all
             .iter()
             .filter(|host| **host != slots.local_host && before.all.binary_search(host).is_err())
-            .filter(|host| asks_hosts_without_offer || hosts.has_offer(host))
             .cloned()
-            .collect();
+            .partition(|host| hosts.has_offer(host));
 
-        if !discovered.is_empty() {
-            // An established host must not stall its slots for an unknown host that it cannot reach.
+        // An established host must not stall its slots for an unknown host that it cannot reach.
+        if !owners.is_empty() {
             let is_precaution = !self.is_new(now);
-            slots.reconsider_unused(&discovered, is_precaution, now);
+            slots.reconsider_unused(&owners, is_precaution, now);
+        }
+        if asks_hosts_without_offer && !others.is_empty() {
+            let is_precaution = self.startup_delay_end <= now && !self.is_detached;
+            slots.reconsider_unused(&others, is_precaution, now);
         }
     }
 }

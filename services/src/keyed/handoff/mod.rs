@@ -43,6 +43,7 @@ pub(super) mod last_host;
 pub(super) mod leaving;
 pub(super) mod messages;
 pub(super) mod partitions;
+pub(super) mod paths;
 pub(super) mod protocol;
 pub(super) mod slot;
 pub(super) mod slots;

@@ -190,17 +190,20 @@ impl SlotState {
         periods: Vec<OwnershipPeriod>,
         waits_for_all_hosts: bool,
         min_generation: u64,
+        now: Instant,
     ) {
-        let awaiting = if waits_for_all_hosts {
+        // A slot that was never released has had no other owner, unless that host did not know this one.
+        let is_precaution = self.has_custody();
+        let grace_until = is_precaution.then_some(now + GRACE_PERIOD);
+
+        let awaiting = if waits_for_all_hosts && !is_precaution {
             Awaiting::AllHosts { asked: Vec::new() }
         } else {
             Awaiting::PreviousOwners
         };
         self.begin_wait(awaiting);
-        self.previous_owners = periods
-            .into_iter()
-            .map(|period| PreviousOwner { period, grace_until: None, is_precaution: false })
-            .collect();
+        self.previous_owners =
+            periods.into_iter().map(|period| PreviousOwner { period, grace_until, is_precaution }).collect();
 
         self.min_generation = min_generation;
         // States that this host has not sent stay in its custody. States that it has sent are now only a copy.

@@ -145,7 +145,7 @@ impl Slots {
                 self.actions.push((slot, SlotAction::Stop(StopReason::Moved)));
             }
             if is_own && state.phase == Phase::Elsewhere {
-                state.gain(other_periods, waits_for_all_hosts, min_generation);
+                state.gain(other_periods, waits_for_all_hosts, min_generation, now);
             }
         }
     }

@@ -135,6 +135,7 @@ impl Host {
     ///
     /// - A leaving host resigns, as soon as it has a successor or no longer waits for one.
     /// - A host whose node is barred from work, because it has not found its cluster, withdraws.
+    /// - A new host that is cut off from a peer resigns. It then records its release, because that peer cannot ask it.
     /// - A host that defers to better replicas resigns, but only if it has a successor.
     /// - Any other host lists the hosts that have offers, when it is its turn.
     fn propose_placement(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
@@ -145,7 +146,8 @@ impl Host {
 
         let is_listed = by_lease.lease.placement.lists(&self.slots.local_host);
         let is_barred = is_listed && is_barred_from_work(node);
-        let defers_to_peers = is_listed && self.defers_to_peers();
+        let is_cut_off = self.paths.has_blocked() && self.defers_to_peers();
+        let defers_to_peers = is_listed && !is_cut_off && self.defers_to_peers();
 
         // A host that resigns must first know which of its successors respond.
         let mut unresponsive = Vec::new();
@@ -167,6 +169,8 @@ impl Host {
             }
         } else if is_barred {
             Some(lease.withdrawal(local_host, now))
+        } else if is_cut_off {
+            lease.resignation(local_host, offers, &[], self.slots.is_drained(), now).filter(lists_any_host)
         } else if defers_to_peers {
             // Without a successor, this host keeps serving.
             let is_drained = false;

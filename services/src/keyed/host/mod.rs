@@ -41,6 +41,7 @@ use super::handoff::by_view::ByView;
 use super::handoff::last_host::LastHost;
 use super::handoff::leaving::Leaving;
 use super::handoff::partitions::Partitions;
+use super::handoff::paths::Paths;
 use super::handoff::protocol::Handoffs;
 use super::handoff::slot::PlacementMode;
 use super::handoff::slots::Slots;
@@ -65,6 +66,7 @@ mod keys;
 mod late_states;
 mod leaving;
 mod offer;
+mod path_tests;
 mod releases;
 mod report;
 pub(super) mod requests;
@@ -144,6 +146,7 @@ pub(crate) struct Host {
     /// How eligible for work this replica is, compared with the other hosts.
     standing: Standing,
     partitions: Partitions,
+    paths: Paths,
     source: PlacementSource,
     permit: Arc<Permit>,
     slots: Slots,
@@ -195,6 +198,7 @@ impl Host {
             hosts_changed,
             standing: Standing::Eligible,
             partitions: Partitions::default(),
+            paths: Paths::default(),
             source,
             permit: Self::new_permit(setup, presence),
             slots: Slots::new(local_host, mode, rule).with_recovery(store.is_some()),
@@ -312,6 +316,7 @@ impl Host {
         let is_member = self.update_membership(&node, now, ctx);
         if is_member {
             self.update_standing();
+            self.test_paths(&node, now, ctx);
             self.sample_states(&node, now, ctx);
             let needs_successor = self.leaving.is_some() && !self.has_successor();
             self.last_host.follow(&node, &self.inner, &self.hosts, needs_successor, now);

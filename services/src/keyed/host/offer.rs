@@ -22,8 +22,8 @@ impl Host {
         self.permit.presence.entries().as_ref().is_some_and(|entries| entries.offer.is_some())
     }
 
-    /// Returns whether this host leaves the slots to other hosts, because its replica is ineligible or may be unable
-    /// to read the states.
+    /// Returns whether this host leaves the slots to other hosts, because its replica is ineligible, or may be unable
+    /// to reach those hosts or to read the states.
     pub(super) fn defers_to_peers(&self) -> bool {
         // The owner of a scheduled job gives the job up itself, between two runs.
         let owns_scheduled_job =
@@ -35,6 +35,9 @@ impl Host {
         // A host that may be unable to read the states makes no offer while a peer can serve the keys.
         let has_other_offers = !self.hosts.offers.is_empty();
         if self.may_be_unable_to_read_states() && !self.has_offer() && has_other_offers {
+            return true;
+        }
+        if self.awaits_paths() {
             return true;
         }
 

@@ -25,7 +25,7 @@ impl Host {
 
     /// Returns whether this host is included in the placement and has finished taking over all of its slots
     /// from their previous owners.
-    fn has_its_slots(&self) -> bool {
+    pub(super) fn has_its_slots(&self) -> bool {
         let local_host = &self.slots.local_host;
         let is_placed = match &self.source {
             PlacementSource::View(by_view) => !by_view.is_detached && by_view.placement.lists(local_host),
@@ -41,7 +41,8 @@ impl Host {
     pub(super) fn publish_stats(&mut self) {
         let held_states = self.held_states();
         let is_standing_by = self.is_standing_by();
-        let is_ready = (is_standing_by || self.has_its_slots()) && !self.may_be_unable_to_read_states();
+        let is_held_back = self.may_be_unable_to_read_states() || !self.paths.are_all_open();
+        let is_ready = (is_standing_by || self.has_its_slots()) && !is_held_back;
         let cannot_read_states = self.backups.as_ref().is_some_and(|backups| backups.sampling.has_failed());
 
         // The census counts the states in the store of `keep_state`.

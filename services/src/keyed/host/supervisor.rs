@@ -59,6 +59,11 @@ impl HostHandle {
     pub(crate) fn stats(&self) -> KeyedStats {
         *self.stats.lock()
     }
+
+    /// Returns the names of the peers from which the host is cut off, if it has not taken over its first slots yet.
+    pub(crate) fn blocked_peers(&self) -> Vec<String> {
+        self.stats.blocked_peers().clone()
+    }
 }
 
 /// The settings and shared state that are reused each time the host is restarted.
@@ -203,6 +208,6 @@ fn log_failure(setup: &HostSetup, cause: &str, delay: Duration) {
     let _ = catch(|| {
         let node = setup.inner.read().id.clone();
         let name = &*setup.settings.name;
-        tracing::error!(node = node.name(), name, cause, ?delay, "host of keyed actors failed; restarting");
+        tracing::error!(node = %node.name(), name, cause, ?delay, "host of keyed actors failed; restarting");
     });
 }

@@ -79,7 +79,7 @@ impl Reporter {
     /// Logs a warning, unless the same message was logged within the last minute.
     pub(crate) fn warn(&mut self, message: &'static str, cause: &dyn Display) {
         if self.warnings.allow(message, clock::now()).is_some() {
-            tracing::warn!(node = &*self.node_name, name = &*self.name, "{message}: {cause}");
+            tracing::warn!(node = %self.node_name, name = &*self.name, "{message}: {cause}");
         }
     }
 
@@ -88,11 +88,26 @@ impl Reporter {
         if self.warnings.allow(message, clock::now()).is_some() {
             tracing::warn!(
                 name: LogCause::Joining.event_name(),
-                node = &*self.node_name,
+                node = %self.node_name,
                 name = &*self.name,
                 "{message}: {state}"
             );
         }
+    }
+
+    /// Publishes the names of the peers from which the host is cut off, and warns if there are any.
+    pub(crate) fn report_blocked_peers(&mut self, names: Vec<String>) {
+        if let Some(peer) = names.first()
+            && self.warnings.allow("blocked", clock::now()).is_some()
+        {
+            tracing::warn!(
+                node = %self.node_name,
+                name = &*self.name,
+                %peer,
+                "this replica takes no keys until it and a peer can connect to each other"
+            );
+        }
+        *self.published.blocked_peers() = names;
     }
 
     /// Counts lost actor states. They are logged later, with the `details` of the first loss for each reason.
@@ -157,7 +172,7 @@ impl Reporter {
 
             self.next_loss_log = clock::now() + LOSS_LOG_INTERVAL;
             tracing::warn!(
-                node = &*self.node_name,
+                node = %self.node_name,
                 name = &*self.name,
                 states,
                 reason = loss.label(),

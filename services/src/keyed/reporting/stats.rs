@@ -84,10 +84,18 @@ pub struct KeyedStats {
 
 /// The statistics that a host last published, which handles on any thread can read.
 #[derive(Clone, Default)]
-pub(crate) struct SharedStats(Arc<Mutex<KeyedStats>>);
+pub(crate) struct SharedStats {
+    stats: Arc<Mutex<KeyedStats>>,
+    /// The names of the peers from which a new host is cut off.
+    blocked_peers: Arc<Mutex<Vec<String>>>,
+}
 
 impl SharedStats {
     pub(crate) fn lock(&self) -> MutexGuard<'_, KeyedStats> {
-        lock(&self.0)
+        lock(&self.stats)
+    }
+
+    pub(crate) fn blocked_peers(&self) -> MutexGuard<'_, Vec<String>> {
+        lock(&self.blocked_peers)
     }
 }

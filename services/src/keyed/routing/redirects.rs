@@ -193,7 +193,7 @@ impl Route {
     fn warn_of_overload(&self, node: &Cluster, kind: &'static str, host: &NodeId) {
         if self.warnings.allow("overload", Instant::now().into_std()).is_some() {
             tracing::warn!(
-                node = node.view().local().name(), name = %self.name, kind, %host,
+                node = %node.view().local().name(), name = %self.name, kind, %host,
                 "a keyed actor is too slow for the timeout of its requests, or a limit is reached: 4096 requests \
                     or 16 MiB per key, 65536 requests or 64 MiB per host, or max_keys"
             );
@@ -215,7 +215,7 @@ impl Route {
             let node = self.inner.read().id.clone();
             tracing::warn!(
                 name: LogCause::MessageTypes.event_name(),
-                node = node.name(), name = %self.name, %error,
+                node = %node.name(), name = %self.name, %error,
                 "request to a keyed actor was refused"
             );
         }

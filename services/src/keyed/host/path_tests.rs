@@ -1,0 +1,87 @@
+//! Keeps a new host from taking slots while it is cut off from a host that owns some. [`Paths`] has the reasons.
+//!
+//! [`Paths`]: crate::keyed::handoff::paths::Paths
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use actix::prelude::*;
+use actix_memberlist::{Cluster, MemberState, NodeId};
+
+use super::Host;
+use crate::eligibility::Standing;
+use crate::keyed::clock;
+use crate::placement::offers::Hosting;
+use crate::registry::exchange::test_path;
+
+impl Host {
+    /// Starts the tests that are due, and reports the blocked paths.
+    pub(super) fn test_paths(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
+        if self.paths.is_finished() {
+            return;
+        }
+
+        // A singleton moves only when its owner gives it up.
+        let has_arrived = self.has_its_slots() && self.paths.are_all_open();
+        if has_arrived || self.settings.hosting == Hosting::Singleton {
+            self.paths.finish();
+        } else {
+            let peers = self.peers_to_test(node);
+            for id in self.paths.follow(peers, now) {
+                self.start_path_test(node, id, ctx);
+            }
+        }
+
+        let names = self.paths.blocked().map(|peer| peer.name().to_owned()).collect();
+        self.reporter.borrow_mut().report_blocked_peers(names);
+    }
+
+    fn peers_to_test(&self, node: &Cluster) -> BTreeSet<NodeId> {
+        // A replica can stand by for a long time, after which its results would be outdated.
+        let needs_no_slots = self.standing == Standing::Outranked && !self.paths.has_blocked();
+        if needs_no_slots || self.leaving.is_some() {
+            return BTreeSet::new();
+        }
+
+        let mut peers = BTreeSet::from_iter(self.possible_owners());
+        // Two new hosts that are cut off from each other would otherwise withdraw and renew their offers forever.
+        let is_host = |peer: &&NodeId| self.hosts.all.iter().any(|host| host.node() == **peer);
+        peers.extend(self.paths.blocked().filter(is_host).cloned());
+
+        // A suspected member does not respond to anybody. Waiting for it would delay the handoffs from all others.
+        let view = node.view();
+        peers.retain(|id| {
+            view.get(id.name()).is_some_and(|member| member.id == *id && member.state == MemberState::Alive)
+        });
+        peers
+    }
+
+    /// Returns the other nodes that have an offer, or whose registry entries have not arrived yet.
+    fn possible_owners(&self) -> Vec<NodeId> {
+        let mut nodes = self.hosts.competitors(&self.slots.local_host.node());
+        nodes.extend(self.inner.read().registry.unconfirmed());
+        nodes
+    }
+
+    fn start_path_test(&mut self, node: &Cluster, id: NodeId, ctx: &mut Context<Self>) {
+        let Some(peer) = node.peer(&id) else { return self.paths.record(&id, false, clock::now()) };
+        ctx.spawn(test_path(peer).into_actor(self).map(move |has_passed, host, _| {
+            host.paths.record(&id, has_passed, clock::now());
+            host.advance_soon();
+        }));
+    }
+
+    /// Returns whether this host must leave the slots to its peers until its paths are open.
+    pub(super) fn awaits_paths(&self) -> bool {
+        if self.paths.are_all_open() {
+            return false;
+        }
+        if !self.has_offer() {
+            return !self.possible_owners().is_empty();
+        }
+
+        // Only a host that responds can take the slots back.
+        let has_successor = self.hosts.offers.iter().any(|offer| self.paths.is_open(&offer.host.node()));
+        self.paths.has_blocked() && has_successor
+    }
+}
