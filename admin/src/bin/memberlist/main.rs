@@ -12,6 +12,7 @@ mod check;
 mod client;
 mod commands;
 mod file;
+mod help;
 mod output;
 mod problems;
 mod reload;
@@ -85,7 +86,7 @@ fn command_line() -> clap::Command {
         .cloned()
         .collect();
 
-    parser.mut_subcommands(|command| {
+    help::group_commands(parser).mut_subcommands(|command| {
         let name = command.get_name().to_owned();
         let contacts_node = commands::NodeCommand::has_subcommand(&name);
         if contacts_node {

@@ -41,8 +41,8 @@ fn members_shows_the_version_of_each_member() {
     assert!(own.starts_with(env!("CARGO_PKG_VERSION")) && own != "0.1.2", "{own}");
     let (code, printed) = command(addr, TOKEN, &["members"]);
     assert_eq!(code, 0);
-    assert_eq!(column(&printed, "VERSION"), [own, own, "0.1.2", "0.1.1", "wire 5"], "{printed}");
-    let summary = format!("\nversions differ: 0.1.1 on 1, 0.1.2 on 1, {own} on 2, wire 5 on 1\n");
+    assert_eq!(column(&printed, "VERSION"), [own, own, "0.1.2", "0.1.1", "-"], "{printed}");
+    let summary = format!("\nversions differ: 0.1.1 on 1, 0.1.2 on 1, {own} on 2, unknown on 1\n");
     assert!(printed.ends_with(&summary) && !printed.contains("TLS"), "{printed}");
 }
 

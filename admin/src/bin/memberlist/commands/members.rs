@@ -43,13 +43,13 @@ pub(super) fn describe_members(response: &Value) -> String {
     let summary = format!("{}; {}", describe_state_counts(members), describe_agreement(&response["views"]));
     let mut lines = vec![member_table(members, is_tls_used), summary];
 
-    // A member that is known only by its wire version may run the same release as the members that reported one,
-    // so only versions of the same sort are compared.
-    if live_members_differ(members, wire_version) || live_members_differ(members, release) {
-        let versions = Tally::new(members, version);
-        if versions.has_several_values() {
-            lines.push(format!("versions differ: {}", versions.describe()));
-        }
+    // A member that has not reported its release is known only by its wire version.
+    let releases = Tally::new(members, release);
+    let wire_versions = Tally::new(members, wire_version);
+    if releases.has_several_values() {
+        lines.push(format!("versions differ: {}", releases.describe()));
+    } else if wire_versions.has_several_values() {
+        lines.push(format!("wire versions differ: {}", wire_versions.describe()));
     }
 
     let tls_modes = Tally::new(members, tls_mode);
@@ -66,6 +66,9 @@ fn member_table(members: &[Value], has_tls_column: bool) -> String {
     }
     titles.push("TAGS");
 
+    let mut members: Vec<_> = members.iter().collect();
+    members.sort_by_cached_key(|member| (member["state"] == "left", natural_order(&text(&member["name"]))));
+
     let mut rows = vec![header_row(&titles)];
     for member in members {
         let mut row = vec![
@@ -74,7 +77,7 @@ fn member_table(members: &[Value], has_tls_column: bool) -> String {
             displayed_state(member),
             short_duration(&member["seconds_in_state"]),
             format_rtt(member),
-            or_dash(version(member)),
+            or_dash(release(member)),
         ];
         if has_tls_column {
             row.push(or_dash(tls_mode(member)));
@@ -83,6 +86,12 @@ fn member_table(members: &[Value], has_tls_column: bool) -> String {
         rows.push(row);
     }
     format_table(&rows)
+}
+
+/// Returns a sort key with which `web-4` precedes `web-10`.
+fn natural_order(name: &str) -> (String, usize) {
+    let stem = name.trim_end_matches(|character: char| character.is_ascii_digit());
+    (stem.to_owned(), name[stem.len()..].parse().unwrap_or_default())
 }
 
 /// Returns the last cell of a member's row: its tags, why it gets no work, and why it is suspected or dead. A note
@@ -131,19 +140,13 @@ pub(super) fn format_tags(tags: &Value) -> String {
     pairs.join(" ")
 }
 
-/// Returns the member's release, or else its wire version.
-fn version(member: &Value) -> Option<String> {
-    release(member).or_else(|| wire_version(member))
-}
-
 fn release(member: &Value) -> Option<String> {
     optional_text(&member["version"])
 }
 
 /// Returns the highest version of the wire format that the member supports.
 fn wire_version(member: &Value) -> Option<String> {
-    let number = member["wire_version"].as_u64()?;
-    Some(format!("wire {number}"))
+    member["wire_version"].as_u64().map(|number| number.to_string())
 }
 
 fn tls_mode(member: &Value) -> Option<String> {
@@ -157,10 +160,6 @@ fn flapping_note(member: &Value) -> Option<String> {
 
 /// Returns a property of a member, or `None` if the property is unknown.
 type Property = fn(&Value) -> Option<String>;
-
-fn live_members_differ(members: &[Value], property: Property) -> bool {
-    Tally::new(members, property).has_several_values()
-}
 
 /// The number of live members that have each value of a property.
 #[derive(Default)]
@@ -315,9 +314,18 @@ mod tests {
             "NAME  ADDRESS        STATE        FOR     RTT     VERSION  TAGS\n\
              n1    10.0.0.1:7946  alive        1d 1h   0.3 ms  0.1.2    role=web\n\
              n4    10.0.0.4:7946  dead         2m 10s  -       -        no answer; detected by n3, n5\n\
-             n5    10.0.0.5:7946  unreachable  1s      0.2 ms  wire 4\n\
+             n5    10.0.0.5:7946  unreachable  1s      0.2 ms  -\n\
              1 alive, 1 unreachable, 1 dead; 2 nodes agree"
         );
+    }
+
+    #[test]
+    fn members_are_sorted_by_their_numbers_and_departed_members_come_last() {
+        let members = [("web-1", "left"), ("web-10", "alive"), ("web-4", "dead")];
+        let members = members.map(|(name, state)| json!({ "name": name, "state": state }));
+        let table = member_table(&members, false);
+        let names: Vec<_> = table.lines().skip(1).filter_map(|row| row.split(' ').next()).collect();
+        assert_eq!(names, ["web-4", "web-10", "web-1"]);
     }
 
     #[test]
