@@ -10,12 +10,9 @@
 //!      that sent no report.
 //!    - The queried node compares the reports: keys, labels and clocks in [`compare`], membership in [`views`],
 //!      packet loss and blocked paths in [`reach`], and the probes in [`readiness`].
-//! 2. **Drop side effects.** A member that is dead, isolated, paused, flapping, refused or losing packets also
-//!    causes log warnings, poor health scores, missing reports and differing views. Those findings are dropped
-//!    if they blame or involve that member ([`causes::drop_side_effects`]). If the queried node is isolated
-//!    itself, its findings about lost peers are dropped. Members that cannot join together have one finding
-//!    ([`joining::keep_one_cause`]). An overdue job is reported only by the replicas on
-//!    which it failed, if there are any ([`jobs::prefer_failures`]).
+//! 2. **Assign the blame.** A faulty member also causes warnings, missing reports and differing copies on its peers.
+//!    One rule moves each such symptom below its cause ([`blame`]). Before that, findings that describe one problem
+//!    from several sides are reduced to one ([`remove_duplicates`]).
 //! 3. **Merge and sort.** Findings with the same [cause](Finding::cause) become one. Membership and network
 //!    failures come first ([`Kind::rank`]).
 //!
@@ -34,9 +31,10 @@ use actix_memberlist::{MemberState, View};
 use serde::Serialize;
 
 use crate::reports;
-use crate::reports::{NoReport, Report, Reports};
+use crate::reports::{NoReport, Report};
 use crate::state::AdminState;
 
+mod blame;
 mod causes;
 mod compare;
 pub(crate) mod failed;
@@ -63,7 +61,7 @@ mod warnings;
 
 use self::causes::Cause;
 pub(crate) use self::failed::{describe_flapping, describe_own_probation};
-use self::finding::{Finding, Kind, Located, finding, list_names};
+use self::finding::{Finding, Kind, Located, MAX_NAMES, finding, list_names};
 use self::reach::Reach;
 
 /// The reports that have arrived, by the name of their sender.
@@ -85,17 +83,26 @@ pub(crate) async fn diagnose(admin: &AdminState) -> Diagnosis {
     // A request can cross the member's leave, and then gets no response.
     let has_left = |name: &str| view.get(name).is_some_and(|member| member.state == MemberState::Left);
     responses.retain(|name, response| response.is_ok() || !has_left(name));
+    let mut silent: Vec<_> = responses.keys().map(String::as_str).collect();
+    silent.retain(|name| responses[*name] == Err(NoReport::Silent));
+
+    // A member that is cut off from this node alone often has the only finding that explains why.
+    let relayed = reports::relayed(admin, &responses, &silent).await;
     let reports: ReportsByName<'_> = responses
         .iter()
+        .chain(&relayed)
         .filter_map(|(name, response)| Some((name.as_str(), response.as_ref().ok()?)))
         .collect();
 
     let mut findings = collect_findings(admin, &view, &reports).await;
-    add_unresponsive_members(&mut findings, &responses, view.local().name());
-    reduce_to_causes(&mut findings, &reports);
+    add_unresponsive_members(&mut findings, &silent, view.local().name());
+    remove_duplicates(&mut findings, &reports);
 
     let mut hints = collect_hints(&reports, &findings);
     readiness::add_unready_members(&view, &reports, &mut findings, &mut hints);
+
+    let live = view.alive().map(|member| member.name()).collect();
+    let findings: Vec<_> = blame::assign(findings, &live).into_iter().map(warnings::shorten).collect();
 
     let now = admin.node.now();
     Diagnosis { findings: causes::merge(&findings, now), hints: causes::merge(&hints, now) }
@@ -129,10 +136,9 @@ async fn collect_findings(admin: &AdminState, view: &View, reports: &ReportsByNa
 fn from_each_report(reports: &ReportsByName<'_>, select: fn(&Report) -> &Vec<Finding>) -> Vec<Located> {
     let mut findings = Vec::new();
     for (name, report) in reports {
-        for finding in select(report) {
-            let upgraded = released::upgrade(finding.clone());
-            findings.push(upgraded.located_at(name));
-        }
+        let mut reported: Vec<_> = select(report).iter().cloned().map(released::upgrade).collect();
+        finding::complete_remainders(&mut reported);
+        findings.extend(reported.into_iter().map(|finding| finding.located_at(name)));
     }
     findings
 }
@@ -156,32 +162,18 @@ fn path_findings(reports: &ReportsByName<'_>) -> Vec<Located> {
     reach::findings(&reach_by_node)
 }
 
-/// Adds a finding about the members that did not respond to the request for a report, unless other findings
-/// explain why.
-fn add_unresponsive_members(findings: &mut Vec<Located>, responses: &Reports, local_name: &str) {
-    // This node's own fault explains the silence. A member that has admitted another node under this node's name
-    // refuses its requests, and lost packets delay them.
-    if causes::blamed(findings, &[Kind::DuplicateName, Kind::Loss]).contains(local_name) {
-        return;
+/// Adds the findings about the members that did not respond to the request for a report.
+fn add_unresponsive_members(findings: &mut Vec<Located>, names: &[&str], local_name: &str) {
+    // Separate findings can have separate causes, but a partition must not yield thousands.
+    let group_size = if names.len() <= MAX_NAMES { 1 } else { names.len() };
+    for names in names.chunks(group_size) {
+        let text = format!("{} did not respond to the request for a report", list_names(names));
+        findings.push(finding(Kind::Silent, text).blaming(names).located_at(local_name));
     }
-
-    let explained = causes::disturbed_members(findings);
-    let names: Vec<_> = responses
-        .iter()
-        .filter(|(_, response)| matches!(response, Err(NoReport::Silent)))
-        .map(|(name, _)| name.as_str())
-        .filter(|name| !explained.contains(*name))
-        .collect();
-    if names.is_empty() {
-        return;
-    }
-
-    let text = format!("{} did not respond to the request for a report", list_names(&names));
-    findings.push(finding(Kind::Silent, text).blaming(&names).located_at(local_name));
 }
 
-/// Drops or combines the findings that other findings explain.
-fn reduce_to_causes(findings: &mut Vec<Located>, reports: &ReportsByName<'_>) {
+/// Drops or combines the findings that describe the same problem as another.
+fn remove_duplicates(findings: &mut Vec<Located>, reports: &ReportsByName<'_>) {
     let has_peer_reports = reports.len() > 1;
     if has_peer_reports {
         // A node that receives reports from peers is not isolated.
@@ -194,10 +186,9 @@ fn reduce_to_causes(findings: &mut Vec<Located>, reports: &ReportsByName<'_>) {
     }
 
     joining::keep_one_cause(findings);
-    causes::drop_side_effects(findings);
+    refusals::prefer_names(findings);
     failed::merge_pauses(findings);
     jobs::prefer_failures(findings);
-    maps::prefer_failing_disks(findings);
     message_types::combine_nodes(findings);
 }
 
@@ -229,18 +220,5 @@ mod tests {
         let peer = report("n1", "UDP");
         let fallen_back = Report { findings: vec![finding(Kind::UdpFallback, "")], ..peer.clone() };
         assert_eq!([count(&udp, &peer), count(&udp, &fallen_back), count(&tcp, &fallen_back)], [1, 0, 1]);
-    }
-
-    #[test]
-    fn node_that_loses_packets_does_not_blame_a_peer_for_a_missing_report() {
-        let responses = Reports::from([("n3".to_owned(), Err(NoReport::Silent))]);
-        let is_peer_blamed = |local_name| {
-            let mut findings = vec![finding(Kind::Loss, "").blaming(&["n1"]).located_at("n1")];
-            add_unresponsive_members(&mut findings, &responses, local_name);
-            causes::blamed(&findings, &[Kind::Silent]).contains("n3")
-        };
-
-        assert!(!is_peer_blamed("n1"));
-        assert!(is_peer_blamed("n2"));
     }
 }

@@ -12,7 +12,9 @@ use std::time::{Duration, SystemTime};
 use actix::fut::wrap_future;
 use actix::{Actor, ActorContext, AsyncContext, Context, Handler, Message, MessageResult, ResponseFuture};
 use actix_memberlist::internal::{LibraryHandlers, is_configured_in_code};
-use actix_memberlist::{AskError, Cause, NodeId, NotSent, Peer, PeerMessage, Pinged, Select, Stopped, View};
+use actix_memberlist::{
+    AskError, Cause, MemberState, NodeId, NotSent, Peer, PeerMessage, Pinged, Select, Stopped, View,
+};
 use futures_util::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -350,6 +352,28 @@ pub(crate) async fn all(admin: &AdminState) -> Reports {
         ask_in_groups(admin, &peers).await
     };
     reports.insert(view.local().name().to_owned(), Ok(local_report));
+    reports
+}
+
+/// Requests the reports of the `silent` members through a peer that has responded. Suspected members are skipped,
+/// because they would only delay the result.
+pub(crate) async fn relayed(admin: &AdminState, responses: &Reports, silent: &[&str]) -> Reports {
+    let view = admin.node.view();
+    let members =
+        silent.iter().filter_map(|name| view.get(name)).filter(|member| member.state == MemberState::Alive);
+    let request = AskReports { of: members.map(|member| member.name().to_owned()).collect() };
+    let mut responders =
+        responses.iter().filter(|(name, response)| response.is_ok() && *name != view.local().name());
+    let relay = responders.find_map(|(name, _)| peer_named(admin, name));
+    let Some(relay) = relay.filter(|_| !request.of.is_empty()) else { return Reports::new() };
+
+    let json = relay.ask(&request, INDIRECT_TIMEOUT).await.unwrap_or_default();
+    let mut reports: Reports = serde_json::from_str(&json).unwrap_or_default();
+    reports.retain(|name, _| request.of.contains(name));
+    // These reports are seconds younger than the others, which must not look like a wrong clock.
+    for report in reports.values_mut().flatten() {
+        report.time = 0;
+    }
     reports
 }
 

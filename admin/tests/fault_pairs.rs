@@ -60,6 +60,14 @@ async fn run_single_fault(seed: u64) {
     let _begun = cause.clone().begin(&site).await;
     sleep(secs(REPORTED_AFTER)).await;
 
+    for _ in 0..4 {
+        assert_headlines(&site, &cause, &faulty).await;
+        sleep(secs(17)).await;
+    }
+    site.stop().await;
+}
+
+async fn assert_headlines(site: &Site, cause: &Cause, faulty: &[&str]) {
     let healthy: Vec<_> =
         HOSTS.map(|host| format!("n{host}")).filter(|name| !faulty.contains(&&**name)).collect();
     // Each side of a partition has lost the other side.
@@ -74,7 +82,6 @@ async fn run_single_fault(seed: u64) {
             |name| findings.iter().any(|found| found.culprits.contains(name) || found.advice.contains(name));
         assert!(!healthy.iter().any(is_blamed), "{context}");
     }
-    site.stop().await;
 }
 
 /// The steps of a run, and its differences from the truth.

@@ -3,6 +3,8 @@
 mod application;
 mod faults;
 mod healthy;
+mod incidents;
+mod key_rotation;
 mod platform;
 mod pod;
 mod work;

@@ -10,6 +10,7 @@ pub mod loopback;
 pub mod members;
 pub mod middlebox;
 pub mod moving_host;
+pub mod mtu;
 pub mod networks;
 pub mod one_way;
 pub mod recorder;

@@ -1,5 +1,4 @@
-//! Reduces the findings of all nodes, so that each root cause is reported once. Side effects are dropped,
-//! and findings with the same cause are merged.
+//! Merges the findings of all nodes, so that each cause is reported once.
 //!
 //! The culprits of a finding are the members that it blames. Its reporters are the members that observed it.
 
@@ -13,6 +12,9 @@ use super::kind::Severity;
 
 /// Maximum number of reporters that are listed for one cause.
 const MAX_REPORTERS: usize = 20;
+
+/// Maximum number of symptoms that are listed for one cause.
+const MAX_SYMPTOMS: usize = 20;
 
 /// One cause, as `doctor` presents it.
 #[derive(Debug, Serialize)]
@@ -32,13 +34,25 @@ pub(super) struct Cause {
     /// The node of the finding that represents the cause. The CLI of version 0.1.2 prints `at` and `text`.
     at: String,
     text: String,
+    /// The findings that follow from this cause, most severe first.
+    symptoms: Vec<Symptom>,
+    #[serde(skip)]
+    is_harmless: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct Symptom {
+    about: Kind,
+    summary: String,
 }
 
 impl Cause {
     /// Merges findings about one cause. `group` is not empty, and its first finding represents the cause.
     fn new(group: &[&Located], now: SystemTime) -> Self {
-        let Located { node, finding } = group[0];
-        let nodes: Vec<_> = group.iter().map(|located| located.node.as_str()).collect();
+        let Located { node, finding, .. } = group[0];
+        let mut seen_nodes = BTreeSet::new();
+        let mut nodes: Vec<_> = group.iter().map(|located| located.node.as_str()).collect();
+        nodes.retain(|node| seen_nodes.insert(*node));
         let (summary, culprits) = match &finding.culprits {
             Some(culprits) => (finding.text.clone(), culprits.clone()),
             // Such a finding blames the node at which it was found, but its text does not name that node.
@@ -50,7 +64,10 @@ impl Cause {
         let reporter_count = reporters.len();
         reporters.truncate(MAX_REPORTERS);
 
-        let seconds = group.iter().filter_map(|located| located.finding.seconds).max();
+        let symptoms = merge(group.iter().flat_map(|located| &located.symptoms), now);
+        let own_age = group.iter().filter_map(|located| located.finding.seconds).max();
+        let seconds = own_age.or(symptoms.iter().filter_map(|symptom| symptom.seconds).max());
+        let shown_symptoms = symptoms.into_iter().take(MAX_SYMPTOMS);
         Self {
             about: finding.about.clone(),
             severity: finding.about.severity(),
@@ -63,7 +80,14 @@ impl Cause {
             advice: finding.advice.clone().unwrap_or_else(|| finding.about.advice().to_owned()),
             at: node.clone(),
             text: mention_other_nodes(&finding.text, &nodes[1..]),
+            symptoms: shown_symptoms.map(|Self { about, summary, .. }| Symptom { about, summary }).collect(),
+            is_harmless: finding.is_harmless,
         }
+    }
+
+    /// Returns the sort key. A cause precedes all findings that its worst symptom would precede.
+    fn rank(&self) -> u8 {
+        self.symptoms.iter().map(|symptom| symptom.about.rank()).fold(self.about.rank(), u8::min)
     }
 }
 
@@ -85,23 +109,21 @@ fn mention_other_nodes(text: &str, other_nodes: &[&str]) -> String {
 }
 
 /// Merges the findings that have the same [cause](super::Finding::cause), and sorts the result with the most
-/// severe cause first.
-pub(super) fn merge(findings: &[Located], now: SystemTime) -> Vec<Cause> {
+/// severe cause first. Problems that have no effect yet come last.
+pub(super) fn merge<'a>(findings: impl IntoIterator<Item = &'a Located>, now: SystemTime) -> Vec<Cause> {
     let mut causes = Vec::new();
     for mut group in group_by_cause(findings) {
         move_most_common_advice_first(&mut group);
         causes.push(Cause::new(&group, now));
     }
-    causes.sort_by_key(|cause| cause.about.rank());
+    causes.sort_by_key(|cause| (cause.is_harmless, cause.rank(), cause.symptoms.is_empty()));
     causes
 }
 
-/// Groups the findings by cause, in the order of their first appearance. A group has only the first finding of
-/// each node.
-fn group_by_cause(findings: &[Located]) -> Vec<Vec<&Located>> {
+/// Groups the findings by cause, in the order of their first appearance.
+fn group_by_cause<'a>(findings: impl IntoIterator<Item = &'a Located>) -> Vec<Vec<&'a Located>> {
     let mut groups: Vec<Vec<&Located>> = Vec::new();
     let mut group_indexes = BTreeMap::new();
-    let mut seen = BTreeSet::new();
     for located in findings {
         let finding = &located.finding;
         // A merged finding shows only one text, which could hide the earliest expiry of several certificates.
@@ -111,11 +133,7 @@ fn group_by_cause(findings: &[Located]) -> Vec<Vec<&Located>> {
             groups.push(Vec::new());
             groups.len() - 1
         });
-
-        let is_first_of_node = seen.insert((index, &located.node));
-        if is_first_of_node {
-            groups[index].push(located);
-        }
+        groups[index].push(located);
     }
     groups
 }
@@ -148,125 +166,11 @@ pub(super) fn blamed(findings: &[Located], kinds: &[Kind]) -> BTreeSet<String> {
     matching.flat_map(Located::culprits).cloned().collect()
 }
 
-/// Returns the members that are blamed for, or involved in, a fault that has side effects.
-pub(super) fn disturbed_members(findings: &[Located]) -> BTreeSet<String> {
-    let mut members = BTreeSet::new();
-    for located in findings {
-        if located.finding.about.has_side_effects() {
-            members.extend(located.culprits().iter().cloned());
-            members.extend(located.finding.involves.iter().cloned());
-        }
-    }
-    members
-}
-
-/// Drops each finding that is only a side effect of a cause that another finding reports.
-pub(super) fn drop_side_effects(findings: &mut Vec<Located>) {
-    let faults = Faults::new(findings);
-    findings.retain(|located| !faults.is_side_effect(located));
-}
-
-/// The reported faults that can explain other findings. Unless noted otherwise, the sets contain member names.
-struct Faults {
-    /// See [`disturbed_members`].
-    disturbed: BTreeSet<String>,
-    paused: BTreeSet<String>,
-    flapping: BTreeSet<String>,
-    partitioned: BTreeSet<String>,
-    /// The members that any node refuses.
-    refused: BTreeSet<String>,
-    /// The members that each node refuses.
-    refused_by_node: BTreeMap<String, BTreeSet<String>>,
-    /// The IP addresses of the refused members whose names are known.
-    named_refused_hosts: BTreeSet<String>,
-    /// Whether any packet loss or blocked path is reported.
-    has_path_fault: bool,
-}
-
-impl Faults {
-    fn new(findings: &[Located]) -> Self {
-        let mut refused_by_node = BTreeMap::<_, BTreeSet<_>>::new();
-        let mut named_refused_hosts = BTreeSet::new();
-        for refusal in findings.iter().filter(|located| located.finding.about == Kind::Refused) {
-            let refused = refused_by_node.entry(refusal.node.clone()).or_default();
-            refused.extend(refusal.culprits().iter().cloned());
-            named_refused_hosts.extend(refusal.finding.involves.iter().cloned());
-        }
-
-        Self {
-            disturbed: disturbed_members(findings),
-            paused: blamed(findings, &[Kind::Paused]),
-            flapping: blamed(findings, &[Kind::Probation, Kind::Flapping]),
-            partitioned: blamed(findings, &[Kind::Cut]),
-            refused: blamed(findings, &[Kind::Refused]),
-            refused_by_node,
-            named_refused_hosts,
-            has_path_fault: has_any(findings, &[Kind::Reach, Kind::Loss, Kind::UdpFallback]),
-        }
-    }
-
-    fn is_side_effect(&self, located: &Located) -> bool {
-        let finding = &located.finding;
-        let culprits = located.culprits();
-        match &finding.about {
-            // A UDP finding names no peer, so any finding about packet loss or blocked paths explains it.
-            Kind::Udp => self.has_path_fault,
-            // The tests of a network path fail whenever a flapping member is down. A finding about a
-            // single path blames both ends.
-            Kind::Reach => is_any_in(culprits, &self.flapping),
-            Kind::Loss => is_any_in(culprits, &self.flapping) || are_all_in(culprits, &self.paused),
-            // A node that joined after the refused member was lost can blame only that member's address. Such a finding
-            // is dropped if another refusal blames the member by name, with the address in `involves`.
-            Kind::Refused => {
-                let blames_address = finding.involves.is_empty();
-                blames_address && are_all_in(culprits, &self.named_refused_hosts)
-            }
-            Kind::Dead => self.only_look_dead(culprits),
-            Kind::Unreachable => are_all_in(culprits, &self.flapping) || self.only_look_dead(culprits),
-            // The refusal blames the refused member. If the other nodes accept that member, the refusing node may be at
-            // fault instead, which only the finding about its view shows.
-            Kind::Views if self.is_alone_in_refusing(located) => false,
-            kind if kind.can_be_side_effect() => {
-                are_all_in(culprits, &self.disturbed) || is_any_in(&finding.involves, &self.disturbed)
-            }
-            _ => false,
-        }
-    }
-
-    /// A member whose traffic is refused is running, but looks dead. So may a partitioned member.
-    fn only_look_dead(&self, members: &[String]) -> bool {
-        are_all_in(members, &self.refused) || are_all_in(members, &self.partitioned)
-    }
-
-    /// Returns whether the node of a finding refuses an involved member that none of the reporters refuses.
-    fn is_alone_in_refusing(&self, Located { node, finding }: &Located) -> bool {
-        finding.involves.iter().any(|member| {
-            let is_refused_by_reporter =
-                finding.reporters.iter().any(|reporter| self.refuses(reporter, member));
-            self.refuses(node, member) && !is_refused_by_reporter
-        })
-    }
-
-    fn refuses(&self, node: &str, member: &str) -> bool {
-        self.refused_by_node.get(node).is_some_and(|refused| refused.contains(member))
-    }
-}
-
-fn is_any_in(names: &[String], set: &BTreeSet<String>) -> bool {
-    names.iter().any(|name| set.contains(name))
-}
-
-/// Returns whether `set` contains all of the names. Returns `false` if there are no names.
-pub(super) fn are_all_in(names: &[String], set: &BTreeSet<String>) -> bool {
-    !names.is_empty() && names.iter().all(|name| set.contains(name))
-}
-
 #[cfg(test)]
 pub(super) mod tests {
     use serde_json::json;
 
     use super::super::finding::{Finding, finding};
-    use super::super::released::upgrade;
     use super::*;
 
     /// Merges findings, each of which is paired with its node, at 100 seconds after the Unix epoch.
@@ -292,7 +196,7 @@ pub(super) mod tests {
                 "about": "refused", "severity": "warning", "summary": "n5 is refused", "culprits": ["n5"],
                 "reporters": ["n1", "n2", "n3"], "reporter_count": 3,
                 "since": "1970-01-01T00:01:00Z", "seconds": 40, "advice": Kind::Refused.advice(),
-                "at": "n1", "text": "n5 is refused (also at n2, n3)",
+                "at": "n1", "text": "n5 is refused (also at n2, n3)", "symptoms": [],
             })
         );
         assert!(found.len() == 2 && found[1].culprits == ["n6"], "{found:?}");
@@ -339,90 +243,5 @@ pub(super) mod tests {
             let old = finding(Kind::Log, "x").with_age(Duration::from_secs(seconds));
             assert_eq!(merged(&[("n1", &old)])[0].since, None);
         }
-    }
-
-    /// Returns the kind and the location of each finding that is not a side effect, most severe first.
-    fn remaining(findings: impl IntoIterator<Item = (&'static str, Finding)>) -> Vec<String> {
-        let mut findings: Vec<_> =
-            findings.into_iter().map(|(node, finding)| finding.located_at(node)).collect();
-        drop_side_effects(&mut findings);
-        let causes = merge(&findings, SystemTime::UNIX_EPOCH);
-        causes.iter().map(|cause| format!("{} {}", json!(cause.about).as_str().unwrap(), cause.at)).collect()
-    }
-
-    /// Returns a finding as version 0.1.2 reports it.
-    fn released(about: &str, text: &str) -> Finding {
-        upgrade(serde_json::from_value(json!({ "about": about, "text": text })).unwrap())
-    }
-
-    #[test]
-    fn side_effects_are_dropped_also_from_the_reports_of_0_1_2() {
-        let found = remaining([
-            ("n2", released("log", "another trouble member=n11")),
-            ("n1", released("health", "its score is 5")),
-            ("n2", released("log", "no answer member=n1#00af")),
-            ("n2", finding(Kind::Keys, "")),
-            ("n1", released("paused", "stood still for 10 s, 5 s ago")),
-            ("n1", finding(Kind::Loss, "").blaming(&["n1"])),
-            ("n3", released("udp", "3 times in the last minute a member answered over TCP alone")),
-            ("n2", finding(Kind::Dead, "").blaming(&["n7"])),
-            ("n2", finding(Kind::Silent, "").blaming(&["n1"])),
-            ("n3", finding(Kind::Views, "does not know n7").involving(&["n7"])),
-            ("n4", finding(Kind::Views, "does not know n8").involving(&["n8"])),
-        ]);
-        assert_eq!(found, ["dead n2", "keys n2", "paused n1", "views n4", "log n2"]);
-    }
-
-    #[test]
-    fn member_whose_name_is_a_common_word_explains_nothing_else() {
-        let dead = finding(Kind::Dead, "disk is dead").blaming(&["disk"]);
-        let warning = finding(Kind::Log, "the disk is full");
-        assert_eq!(remaining([("n1", dead), ("n2", warning)]), ["dead n1", "log n2"]);
-    }
-
-    #[test]
-    fn blocked_path_is_dropped_if_one_of_its_ends_is_flapping() {
-        let flapping = |name| ("n1", finding(Kind::Flapping, "").blaming(&[name]));
-        let path = || ("n3", finding(Kind::Reach, "").blaming(&["n3", "n2"]).involving(&["n2"]));
-        assert_eq!(remaining([path(), flapping("n2")]), ["flapping n1"]);
-        assert_eq!(remaining([path(), flapping("n3")]), ["flapping n1"]);
-        assert_eq!(remaining([path(), flapping("n4")]), ["reach n3", "flapping n1"]);
-    }
-
-    #[test]
-    fn refused_member_is_not_also_reported_as_dead() {
-        let about = |kind, name| ("n1", finding(kind, "").blaming(&[name]));
-        assert_eq!(remaining([about(Kind::Dead, "n4"), about(Kind::Refused, "n4")]), ["refused n1"]);
-        assert_eq!(remaining([about(Kind::Dead, "n3"), about(Kind::Refused, "n4")]).len(), 2);
-    }
-
-    #[test]
-    fn view_of_a_node_is_reported_if_only_that_node_refuses_a_member() {
-        let refusal = |at| (at, finding(Kind::Refused, "").blaming(&["n7"]).involving(&["10.0.0.7"]));
-        let view = || ("n6", finding(Kind::Views, "").involving(&["n7"]).reported_by(&["n1"]));
-        assert_eq!(remaining([refusal("n6"), view()]), ["refused n6", "views n6"]);
-        assert_eq!(remaining([refusal("n6"), refusal("n1"), view()]), ["refused n6"]);
-    }
-
-    #[test]
-    fn refused_address_is_dropped_if_another_node_knows_its_name() {
-        let named = finding(Kind::Refused, "").blaming(&["n4"]).involving(&["10.0.0.4"]);
-        let address = |host| finding(Kind::Refused, "").blaming(&[host]);
-        let found = [("n1", named), ("n2", address("10.0.0.4")), ("n3", address("10.0.0.9"))];
-        assert_eq!(remaining(found), ["refused n1", "refused n3"]);
-    }
-
-    #[test]
-    fn kinds_are_sorted_as_in_0_1_2_with_unknown_kinds_in_the_middle() {
-        let order = "alone cut dead unreachable join reach loss probation disk_slow health clock log";
-        let node = |about| match about {
-            "health" | "log" => "n2",
-            "probation" => "n3",
-            "dead" | "unreachable" => "n4",
-            _ => "n1",
-        };
-        let reversed = order.rsplit(' ').map(|about| (node(about), released(about, "")));
-        let expected: Vec<_> = order.split(' ').map(|about| format!("{about} {}", node(about))).collect();
-        assert_eq!(remaining(reversed), expected);
     }
 }

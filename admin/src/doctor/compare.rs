@@ -13,6 +13,9 @@ use crate::reports::Report;
 /// Clocks that differ by more than this many milliseconds are reported.
 const MAX_CLOCK_SKEW: u64 = 5000;
 
+/// Shared maps and jobs tolerate clocks that differ by up to this many milliseconds.
+const TOLERATED_CLOCK_SKEW: u64 = 3_600_000;
+
 /// The members that have the same value of a setting, sorted by name. A group is never empty.
 struct Group<'a> {
     names: Vec<&'a str>,
@@ -25,6 +28,12 @@ impl<'a> Group<'a> {
         members.sort_by_key(|(name, _)| *name);
         let (names, reports) = members.into_iter().unzip();
         Self { names, reports }
+    }
+
+    /// Returns whether this group accepts the key with which `other` encrypts, if any.
+    fn accepts_key_of(&self, other: &Self) -> bool {
+        let keys = &self.reports[0].keys;
+        keys.is_empty() || other.reports[0].keys.first().is_none_or(|key| keys.contains(key))
     }
 
     /// Returns the seconds since the group formed. A restart resets a member's ages, so the highest age is the
@@ -45,7 +54,10 @@ pub(super) fn findings(reports: &ReportsByName<'_>) -> Vec<Located> {
     let label_groups = group_by(reports, |report| report.label.clone());
     let clock_groups = group_by_clock(reports);
 
-    let mut findings = blame_minorities(key_groups, |ages| ages.keys, describe_keys);
+    let mut findings = match find_skipped_rollout(&key_groups) {
+        Some(skipped_rollout) => vec![skipped_rollout],
+        None => blame_minorities(key_groups, |ages| ages.keys, describe_keys),
+    };
     findings.extend(blame_minorities(label_groups, |ages| ages.label, describe_labels));
     findings.extend(blame_minorities(clock_groups, |ages| ages.clock, describe_clocks));
     findings
@@ -89,8 +101,9 @@ fn blame_minorities(
         let both_sides = [minority.names.as_slice(), majority.names.as_slice()].concat();
         // Without a majority, either side may be at fault.
         let is_tie = minority.names.len() == majority.names.len();
-        let culprits = if is_tie { &both_sides } else { &minority.names };
-        let mut finding = describe(minority, majority).blaming(culprits).reported_by(&both_sides);
+        let mut finding = describe(minority, majority).reported_by(&both_sides);
+        finding =
+            if is_tie { finding.blaming_both_sides(&both_sides) } else { finding.blaming(&minority.names) };
 
         // The difference began when the younger of the two groups formed.
         let group_ages = [minority.age(setting_age), majority.age(setting_age)];
@@ -100,6 +113,34 @@ fn blame_minorities(
         findings.push(finding.located_at(minority.names[0]));
     }
     findings
+}
+
+/// Returns a finding if one group lacks the key with which another encrypts. They are then two steps of a rotation
+/// apart, and the group whose keys are older has missed a step.
+fn find_skipped_rollout(groups: &[Group<'_>]) -> Option<Located> {
+    let mut pairs = groups.iter().flat_map(|one| groups.iter().map(move |other| (one, other)));
+    let (receivers, senders) =
+        pairs.find(|(one, other)| !one.accepts_key_of(other) && other.accepts_key_of(one))?;
+
+    let key_age = |group: &Group<'_>| group.age(|ages| ages.keys);
+    let (behind, ahead, rollout) = if key_age(receivers) >= key_age(senders) {
+        (receivers, senders, 1)
+    } else {
+        (senders, receivers, 2)
+    };
+    let subject = names_with_verb(&behind.names, "has", "have");
+    let text =
+        format!("{subject} missed a step of a key rotation, which cuts off {}", list_names(&ahead.names));
+
+    let mut finding = finding(Kind::Keys, text).blaming(&behind.names).reported_by(&behind.names);
+    finding.seconds = key_age(ahead);
+    if !behind.reports[0].keeps_keys {
+        let keys = if rollout == 1 { "OLD,NEW" } else { "NEW,OLD" };
+        let names = list_names(&behind.names);
+        finding.advice =
+            Some(format!("Finish rollout {rollout} first: restart {names} with the keys `{keys}`."));
+    }
+    Some(finding.located_at(behind.names[0]))
 }
 
 fn describe_keys(minority: &Group<'_>, majority: &Group<'_>) -> Finding {
@@ -124,7 +165,8 @@ fn describe_keys(minority: &Group<'_>, majority: &Group<'_>) -> Finding {
             format_primary_key(majority_keys)
         )
     };
-    finding(Kind::Keys, text)
+    let can_communicate = minority.accepts_key_of(majority) && majority.accepts_key_of(minority);
+    Finding { is_harmless: can_communicate, ..finding(Kind::Keys, text) }
 }
 
 fn format_primary_key(keys: &[String]) -> String {
@@ -154,7 +196,7 @@ fn describe_clocks(minority: &Group<'_>, majority: &Group<'_>) -> Finding {
     let subject = names_with_verb(&minority.names, "has a clock that is", "have clocks that are");
     let direction = if minority_time < majority_time { "behind" } else { "ahead of" };
     let text = format!("{subject} {rounded_seconds} s {direction} {}", list_names(&majority.names));
-    finding(Kind::Clock, text)
+    Finding { is_harmless: skew_millis <= TOLERATED_CLOCK_SKEW, ..finding(Kind::Clock, text) }
 }
 
 #[cfg(test)]
@@ -173,7 +215,7 @@ mod tests {
 
     #[test]
     fn minority_is_blamed_once_for_each_setting() {
-        let usual = report(&["a"], "", 1000);
+        let usual = report(&["a", "b"], "", 1000);
         let odd = report(&["b", "a"], "x", 1070);
         let found = compare(&[&odd, &usual, &usual]);
         assert!(found.iter().all(|finding| finding.culprits == Some(vec!["n1".to_owned()])), "{found:?}");
@@ -204,9 +246,33 @@ mod tests {
     }
 
     #[test]
+    fn skipped_rollout_is_blamed_on_the_member_with_the_older_keys() {
+        let aged = |keys, age| Report {
+            ages: Some(SettingAges { keys: age, label: 0, clock: 0 }),
+            ..report(keys, "", 1)
+        };
+        let advice = |reports: &[&Report]| {
+            let [finding] = &compare(reports)[..] else { panic!("not one finding") };
+            finding.advice.clone().unwrap()
+        };
+
+        let second_has_begun = [&aged(&["a"], 900), &aged(&["a", "b"], 300), &aged(&["b", "a"], 20)];
+        assert_eq!(advice(&second_has_begun), "Finish rollout 1 first: restart n1 with the keys `OLD,NEW`.");
+        let third_has_begun = [&aged(&["b"], 20), &aged(&["b", "a"], 300), &aged(&["a", "b"], 900)];
+        assert_eq!(advice(&third_has_begun), "Finish rollout 2 first: restart n3 with the keys `NEW,OLD`.");
+    }
+
+    #[test]
+    fn clock_is_harmless_up_to_an_hour() {
+        let usual = report(&[], "", 10);
+        let is_harmless = |skew: u64| compare(&[&report(&[], "", 10 + skew), &usual, &usual])[0].is_harmless;
+        assert_eq!([3600, 3601].map(is_harmless), [true, false]);
+    }
+
+    #[test]
     fn both_sides_are_named_without_a_majority() {
         let [finding] = &compare(&[&report(&[], "", 100), &report(&[], "", 10)])[..] else { panic!() };
-        assert_eq!(finding.text, "n2 has a clock that is 90 s behind n1");
+        assert_eq!(finding.text, "n2 has a clock that is 90 s behind n1; the side at fault is unknown");
         assert_eq!(finding.culprits, Some(vec!["n2".to_owned(), "n1".to_owned()]));
     }
 

@@ -11,6 +11,9 @@ pub(crate) use super::kind::Kind;
 /// Maximum number of names listed in one finding.
 pub(super) const MAX_NAMES: usize = 5;
 
+/// The start of the finding that stands for the omitted findings of its kind, in all releases.
+const REMAINDER: &str = "the same applies to";
+
 /// A problem that needs an operator's attention.
 ///
 /// Versions up to 0.1.2 know only `about` and `text`, and drop the other fields when they relay a report.
@@ -42,6 +45,9 @@ pub(crate) struct Finding {
     /// The members that observed the problem, if the queried node derived the finding from their reports.
     #[serde(skip)]
     pub(crate) reporters: Vec<String>,
+    /// Whether the problem has no effect yet, so that it cannot be the cause of another. The queried node decides that.
+    #[serde(skip)]
+    pub(crate) is_harmless: bool,
 }
 
 /// Details of an overdue job. When several nodes report the same job, `doctor` uses these details to decide
@@ -69,6 +75,8 @@ pub(crate) struct RefusedType {
 pub(super) struct Located {
     pub(super) node: String,
     pub(super) finding: Finding,
+    /// The findings that this one explains.
+    pub(super) symptoms: Vec<Self>,
 }
 
 impl Located {
@@ -102,12 +110,19 @@ pub(super) fn finding(kind: Kind, text: impl Into<String>) -> Finding {
         job: None,
         refused_type: None,
         reporters: Vec::new(),
+        is_harmless: false,
     }
 }
 
 impl Finding {
     pub(super) fn blaming(self, culprits: &[&str]) -> Self {
         Self { culprits: Some(to_strings(culprits)), ..self }
+    }
+
+    /// Blames the members on both sides of a problem, because nothing shows which side has caused it.
+    pub(super) fn blaming_both_sides(self, members: &[&str]) -> Self {
+        let text = format!("{}; the side at fault is unknown", self.text);
+        Self { text, ..self.blaming(members) }
     }
 
     pub(super) fn involving(self, members: &[&str]) -> Self {
@@ -127,7 +142,7 @@ impl Finding {
     }
 
     pub(super) fn located_at(self, node: &str) -> Located {
-        Located { node: node.to_owned(), finding: self }
+        Located { node: node.to_owned(), finding: self, symptoms: Vec::new() }
     }
 
     /// Returns a key that is equal for two findings if they describe the same cause.
@@ -155,9 +170,11 @@ pub(super) fn without_amounts(text: &str) -> String {
     words.join(" ")
 }
 
-/// Returns whether a word is a number, which may be followed by a unit or by punctuation.
+/// Returns whether a word is a number, which may be the value of a log field, and may be followed by a unit or by
+/// punctuation.
 fn is_amount(word: &str) -> bool {
-    let number = word.trim_end_matches(|character: char| !character.is_ascii_digit());
+    let value = word.split_once('=').map_or(word, |(_field, value)| value);
+    let number = value.trim_end_matches(|character: char| !character.is_ascii_digit());
     !number.is_empty() && number.parse::<f64>().is_ok()
 }
 
@@ -185,10 +202,20 @@ pub(super) fn first_few(findings: impl Iterator<Item = Finding>) -> Vec<Finding>
 
     if let Some(first_omitted) = remaining.next() {
         let omitted_count = 1 + remaining.count();
-        let text = format!("the same applies to {omitted_count} more; see `memberlist metrics`");
+        let text = format!("{REMAINDER} {omitted_count} more; see `memberlist metrics`");
         kept.push(finding(first_omitted.about, text));
     }
     kept
+}
+
+/// Lets each finding that stands for omitted ones concern the same peers and the same job as the finding before it.
+pub(super) fn complete_remainders(findings: &mut [Finding]) {
+    for index in 1..findings.len() {
+        if findings[index].text.starts_with(REMAINDER) {
+            let Finding { involves, job, .. } = findings[index - 1].clone();
+            findings[index] = Finding { involves, job, ..findings[index].clone() };
+        }
+    }
 }
 
 /// Formats the first few names as a list, followed by "and N more" if any are omitted.

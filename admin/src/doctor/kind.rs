@@ -57,6 +57,8 @@ pub(crate) enum Kind {
     Proxy,
     /// The rejoin file cannot be read or written.
     Files,
+    /// The process of the reporting node has no free file descriptor.
+    OpenFiles,
     /// Actors of the reporting node panicked.
     Panics,
     /// The reporting node rejects a peer's traffic, for example because the peer uses a different key.
@@ -141,9 +143,8 @@ impl Kind {
         if self.rank() <= Self::Join.rank() { Severity::Critical } else { Severity::Warning }
     }
 
-    /// Returns whether the culprits of such a finding disturb the cluster, so that further findings about
-    /// them are side effects.
-    pub(super) fn has_side_effects(&self) -> bool {
+    /// Returns whether the culprits of such a finding have lost contact with other members, or keep losing it.
+    pub(super) fn disturbs_membership(&self) -> bool {
         matches!(
             self,
             Self::Alone
@@ -161,10 +162,33 @@ impl Kind {
         )
     }
 
-    /// Returns whether a finding of this category can be a mere side effect of a faulty member. The faulty
-    /// member is reported in a separate finding.
-    pub(super) fn can_be_side_effect(&self) -> bool {
-        matches!(self, Self::Health | Self::Log | Self::Silent | Self::Views)
+    /// Returns whether a member with such a finding can cause `symptom`, on itself or on a peer. No chain of causes may
+    /// return to its start.
+    pub(super) fn can_cause(&self, symptom: &Self) -> bool {
+        let stops_connections = matches!(self, Self::Certificate | Self::OpenFiles | Self::Keys);
+        let stops_messages = stops_connections || self.disturbs_membership();
+        let is_flapping = matches!(self, Self::Probation | Self::Flapping);
+
+        match symptom {
+            Self::Health | Self::Silent | Self::Views => stops_messages,
+            Self::MapDiffers | Self::MapUnsynced | Self::UnprotectedStates | Self::Log => {
+                stops_messages || matches!(self, Self::Silent | Self::MapFile | Self::Clock)
+            }
+            Self::Join | Self::Refused => stops_connections,
+            Self::Reach => stops_connections || is_flapping || *self == Self::Refused,
+            Self::Loss => is_flapping || *self == Self::Paused,
+            // A member whose traffic is refused is running, but looks dead. So may a partitioned member.
+            Self::Dead => matches!(self, Self::Refused | Self::Cut),
+            Self::Unreachable => is_flapping || matches!(self, Self::Refused | Self::Cut),
+            Self::Udp => matches!(self, Self::Reach | Self::Loss | Self::UdpFallback),
+            Self::MapFile | Self::Files => *self == Self::OpenFiles,
+            // The member that runs the job cannot save or share its record.
+            Self::JobOverdue => {
+                stops_connections || matches!(self, Self::Reach | Self::Silent | Self::MapFile | Self::Clock)
+            }
+            Self::JobRecordAhead => *self == Self::Clock,
+            _ => false,
+        }
     }
 
     /// Returns whether such a finding is to be expected on a node that is not in its cluster.
@@ -218,11 +242,14 @@ impl Kind {
                  lists the failures."
             }
             Self::Paused => "Look for a VM migration, CPU starvation or a blocking handler.",
-            Self::Silent => "Check the member's load, and that this node can reach it over TCP.",
+            Self::Silent => {
+                "Run `memberlist doctor` beside that member. Check its load, certificate and open files, and TCP and \
+                 the MTU between it and this node."
+            }
             Self::Views => "If the difference lasts, check the firewall and the settings of that member.",
             Self::Keys => {
                 "Finish the key rotation: repeat `memberlist keys rotate` with the new key, or finish the \
-                 rollouts if the key is in a variable. Never return to a leaked key."
+                 rollouts in their order if the key is in a variable. Never return to a leaked key."
             }
             Self::Label => "Finish the label change: repeat `memberlist label` with the new label.",
             Self::Udp => "Allow UDP on the cluster port, in both directions.",
@@ -233,6 +260,9 @@ impl Kind {
             Self::ProxyRefused | Self::Proxy => "If possible, exclude the cluster port from the proxy.",
             Self::Unverified => "Set a key, or exclude the cluster port from the service mesh.",
             Self::Files => "Check free space and permissions. The node's log has the error.",
+            Self::OpenFiles => {
+                "Raise the limit of open files (`ulimit -n`, or `LimitNOFILE` in systemd), or accept fewer connections."
+            }
             Self::Panics => "Read the node's log, and report a bug.",
             Self::Refused => {
                 "Correct the setting on the refused node, or stop that node if it was excluded. Do not \
@@ -259,9 +289,12 @@ impl Kind {
                 "Finish or roll back the deploy. To change a message type without failures, give it a new \
                  version and serve both versions."
             }
-            Self::MapFile => "Check free space and permissions on that disk.",
+            Self::MapFile => "Check that the disk responds, and its free space and permissions.",
             Self::MapFull => "Raise max_bytes (max_shared_state for a map without options), or set a TTL.",
-            Self::MapDiffers => "Compare budgets, clocks and value types, and check TCP between the nodes.",
+            Self::MapDiffers => {
+                "Compare budgets, clocks and value types, and check TCP and the MTU between the nodes. Do not restart \
+                 them or delete their files, because any copy may be the last good one."
+            }
             Self::MapUnsynced => {
                 "Check that the node has joined and reaches another holder. Compare their budgets and clocks."
             }
@@ -276,63 +309,66 @@ impl Kind {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use serde_json::json;
 
     use super::super::finding::{Finding, finding};
     use super::*;
 
+    pub(in crate::doctor) const NAMES: [(Kind, &str); 48] = [
+        (Kind::Alone, "alone"),
+        (Kind::Cut, "cut"),
+        (Kind::Dead, "dead"),
+        (Kind::Unreachable, "unreachable"),
+        (Kind::Join, "join"),
+        (Kind::NoSeeds, "no_seeds"),
+        (Kind::AbsentSeed, "absent_seed"),
+        (Kind::NoReadyReplica, "no_ready_replica"),
+        (Kind::Unready, "unready"),
+        (Kind::Drained, "drained"),
+        (Kind::Reach, "reach"),
+        (Kind::Loss, "loss"),
+        (Kind::Probation, "probation"),
+        (Kind::Flapping, "flapping"),
+        (Kind::Paused, "paused"),
+        (Kind::Silent, "silent"),
+        (Kind::Views, "views"),
+        (Kind::Keys, "keys"),
+        (Kind::Label, "label"),
+        (Kind::Udp, "udp"),
+        (Kind::UdpFallback, "udp_fallback"),
+        (Kind::ProxyRefused, "proxy_refused"),
+        (Kind::Unverified, "unverified"),
+        (Kind::Proxy, "proxy"),
+        (Kind::Files, "files"),
+        (Kind::OpenFiles, "open_files"),
+        (Kind::Panics, "panics"),
+        (Kind::Refused, "refused"),
+        (Kind::DuplicateName, "duplicate_name"),
+        (Kind::Certificate, "certificate"),
+        (Kind::JobOverdue, "job_overdue"),
+        (Kind::JobRecordAhead, "job_record_ahead"),
+        (Kind::JobCrashes, "job_crashes"),
+        (Kind::JobCannotRun, "job_cannot_run"),
+        (Kind::JobPaused, "job_paused"),
+        (Kind::UnprotectedStates, "unprotected_states"),
+        (Kind::UnreadableStates, "unreadable_states"),
+        (Kind::ErasedFields, "erased_fields"),
+        (Kind::MessageTypes, "message_types"),
+        (Kind::MapFile, "map_file"),
+        (Kind::MapFull, "map_full"),
+        (Kind::MapDiffers, "map_differs"),
+        (Kind::MapUnsynced, "map_unsynced"),
+        (Kind::MapTtl, "map_ttl"),
+        (Kind::RaftVoters, "raft_voters"),
+        (Kind::Health, "health"),
+        (Kind::Clock, "clock"),
+        (Kind::Log, "log"),
+    ];
+
     #[test]
     fn every_kind_round_trips_through_its_stable_name() {
-        for (kind, name) in [
-            (Kind::Alone, "alone"),
-            (Kind::Cut, "cut"),
-            (Kind::Dead, "dead"),
-            (Kind::Unreachable, "unreachable"),
-            (Kind::Join, "join"),
-            (Kind::NoSeeds, "no_seeds"),
-            (Kind::AbsentSeed, "absent_seed"),
-            (Kind::NoReadyReplica, "no_ready_replica"),
-            (Kind::Unready, "unready"),
-            (Kind::Drained, "drained"),
-            (Kind::Reach, "reach"),
-            (Kind::Loss, "loss"),
-            (Kind::Probation, "probation"),
-            (Kind::Flapping, "flapping"),
-            (Kind::Paused, "paused"),
-            (Kind::Silent, "silent"),
-            (Kind::Views, "views"),
-            (Kind::Keys, "keys"),
-            (Kind::Label, "label"),
-            (Kind::Udp, "udp"),
-            (Kind::UdpFallback, "udp_fallback"),
-            (Kind::ProxyRefused, "proxy_refused"),
-            (Kind::Unverified, "unverified"),
-            (Kind::Proxy, "proxy"),
-            (Kind::Files, "files"),
-            (Kind::Panics, "panics"),
-            (Kind::Refused, "refused"),
-            (Kind::DuplicateName, "duplicate_name"),
-            (Kind::Certificate, "certificate"),
-            (Kind::JobOverdue, "job_overdue"),
-            (Kind::JobRecordAhead, "job_record_ahead"),
-            (Kind::JobCrashes, "job_crashes"),
-            (Kind::JobCannotRun, "job_cannot_run"),
-            (Kind::JobPaused, "job_paused"),
-            (Kind::UnprotectedStates, "unprotected_states"),
-            (Kind::UnreadableStates, "unreadable_states"),
-            (Kind::ErasedFields, "erased_fields"),
-            (Kind::MessageTypes, "message_types"),
-            (Kind::MapFile, "map_file"),
-            (Kind::MapFull, "map_full"),
-            (Kind::MapDiffers, "map_differs"),
-            (Kind::MapUnsynced, "map_unsynced"),
-            (Kind::MapTtl, "map_ttl"),
-            (Kind::RaftVoters, "raft_voters"),
-            (Kind::Health, "health"),
-            (Kind::Clock, "clock"),
-            (Kind::Log, "log"),
-        ] {
+        for (kind, name) in NAMES {
             let typed = finding(kind, "x");
             let serialized = json!({ "about": name, "text": "x" });
             assert_eq!(json!(typed), serialized);

@@ -37,7 +37,20 @@ pub(crate) fn tick(admin: &AdminState) -> bool {
     if isolated_for(admin).is_some() {
         admin.recent().record_isolation(now());
     }
+    if lacks_descriptors() {
+        admin.recent().last_descriptor_shortage = Some(now());
+    }
     admin.recent().tick(now())
+}
+
+/// Returns whether the process has reached its limit of open files.
+fn lacks_descriptors() -> bool {
+    #[cfg(unix)]
+    return std::os::fd::AsFd::as_fd(&std::io::stderr())
+        .try_clone_to_owned()
+        .is_err_and(|error| error.raw_os_error() == Some(nix::libc::EMFILE));
+    #[cfg(not(unix))]
+    false
 }
 
 /// Returns how long the node has been isolated, or `None` if peers respond to it.
@@ -175,6 +188,10 @@ fn process_findings(admin: &AdminState) -> Vec<Finding> {
         let predicate = format!("was paused for {} s", pause.duration.as_secs());
         let age = pause.duration + pause.time_since_end;
         findings.push(about_this_node(admin, Kind::Paused, &predicate).with_age(age));
+    }
+
+    if recent.last_descriptor_shortage.is_some_and(|time| now() < time + RECENT_WINDOW) {
+        findings.push(about_this_node(admin, Kind::OpenFiles, "has reached its limit of open files"));
     }
 
     let score = admin.node.health();

@@ -6,8 +6,7 @@ use std::collections::BTreeMap;
 use actix_memberlist::Name;
 use actix_memberlist::metrics::MapMetrics;
 
-use super::causes::{are_all_in, blamed};
-use super::finding::{Finding, Kind, Located, check_each, finding, first_few, list_names};
+use super::finding::{Finding, Kind, check_each, finding, first_few, list_names};
 
 /// A map is reported as nearly full once it has used this percentage of its size budget.
 const NEARLY_FULL_PERCENT: u64 = 80;
@@ -24,16 +23,6 @@ pub(super) fn findings(maps: &BTreeMap<Name, MapMetrics>) -> Vec<Finding> {
     let differing_maps = maps.iter().filter_map(|(name, map)| differing_copies(name, map));
     findings.extend(first_few(differing_maps));
     findings
-}
-
-/// Drops what the peers report about a member that cannot save its maps. Such a member does not confirm the writes
-/// that must be saved, such as logouts.
-pub(super) fn prefer_failing_disks(findings: &mut Vec<Located>) {
-    let failing_members = blamed(findings, &[Kind::MapFile]);
-    findings.retain(|Located { finding, .. }| match finding.about {
-        Kind::MapDiffers | Kind::Log => !are_all_in(&finding.involves, &failing_members),
-        _ => true,
-    });
 }
 
 fn save_failure(map: &MapMetrics) -> Option<String> {
@@ -143,20 +132,6 @@ mod tests {
         assert_one(|map| map.is_synced = false, Kind::MapUnsynced, ["not synced", "has joined"]);
         assert_one(full_disk, Kind::MapFile, ["cannot be saved to /data/flags: no space", "permissions"]);
         assert_eq!(found(&["flags"], |map| map.save_failures = 3), [], "past failures are not reported");
-    }
-
-    #[test]
-    fn full_disk_explains_only_the_findings_that_involve_no_other_member() {
-        for (peers, expected) in [(&["n1"][..], 1), (&["n1", "n3"], 3), (&[], 2)] {
-            let mut at_peer =
-                found(&["flags"], |map| map.differing_holders.extend(peers.iter().map(|&peer| peer.into())));
-            at_peer.push(finding(Kind::Log, "a holder does not confirm writes").involving(peers));
-            let mut all = vec![found(&["flags"], full_disk).remove(0).located_at("n1")];
-            all.extend(at_peer.into_iter().map(|finding| finding.located_at("n2")));
-
-            prefer_failing_disks(&mut all);
-            assert_eq!((all.len(), &all[0].finding.about), (expected, &Kind::MapFile));
-        }
     }
 
     #[test]

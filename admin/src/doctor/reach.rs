@@ -109,7 +109,13 @@ fn loss_between_two_nodes(first: &str, second: &str, reports: &ReachByNode<'_>) 
 
     let text = format!("{first} and {second} lose {:.0} % of their pings", share * 100.0);
     let both = [first, second];
-    Some(finding(Kind::Loss, text).blaming(&both).reported_by(&both).located_at(first))
+    Some(
+        finding(Kind::Loss, text)
+            .blaming_both_sides(&both)
+            .involving(&[second])
+            .reported_by(&both)
+            .located_at(first),
+    )
 }
 
 /// Returns a finding if the member answers the pings of no peer at all (a blocked path), or if most of its peers report
@@ -214,10 +220,12 @@ fn describe_blocked_node(culprit: &str, paths: &[BlockedPath<'_>], node_count: u
     }
 
     // If only one path is blocked, either end may be at fault.
-    let culprits = if let [peer] = peers[..] { vec![culprit, peer] } else { vec![culprit] };
+    let blamed = match peers[..] {
+        [peer] => finding(Kind::Reach, text).blaming_both_sides(&[culprit, peer]),
+        _ => finding(Kind::Reach, text).blaming(&[culprit]),
+    };
     let seconds = paths.iter().map(|path| path.seconds).max().unwrap_or_default();
-    finding(Kind::Reach, text)
-        .blaming(&culprits)
+    blamed
         .involving(&peers)
         .reported_by(&reporters)
         .with_age(Duration::from_secs(seconds))
@@ -292,7 +300,10 @@ mod tests {
             found(3, |by, of| lossy(by + 2, of + 2), &[]),
             ["loss n3 loses 19 % of pings, as reported by 2 of 2 peers"]
         );
-        assert_eq!(found(2, |_, _| 0.25, &[]), ["loss n1 and n2 lose 25 % of their pings"]);
+        assert_eq!(
+            found(2, |_, _| 0.25, &[]),
+            ["loss n1 and n2 lose 25 % of their pings; the side at fault is unknown"]
+        );
         let mute = |by: usize, of: usize| if by == 5 || of == 5 { 1.0 } else { 0.0 };
         let blocked: Vec<_> = [1, 2, 3, 4, 6, 7].map(|other| (other, 5, Over::Udp)).into();
         assert_eq!(found(7, mute, &blocked), ["reach n5 answers no UDP pings from any of its 6 peers"]);
@@ -303,18 +314,25 @@ mod tests {
         let blocked = |blocked: &[_]| found(7, |_, _| 0.0, blocked);
         assert_eq!(
             blocked(&[(1, 2, Over::Tcp)]),
-            ["reach n1 cannot reach n2 over TCP; the other 5 report no such problem"]
+            [
+                "reach n1 cannot reach n2 over TCP; the other 5 report no such problem; the side at fault is unknown"
+            ]
         );
         assert_eq!(
             blocked(&[(2, 1, Over::Tcp)]),
-            ["reach n2 cannot reach n1 over TCP; the other 5 report no such problem"]
+            [
+                "reach n2 cannot reach n1 over TCP; the other 5 report no such problem; the side at fault is unknown"
+            ]
         );
         assert_eq!(
             blocked(&[(1, 2, Over::Udp), (2, 1, Over::Tcp)]),
             ["reach n1 and n2 cannot reach each other over TCP and UDP; the other 5 \
-                    report no such problem"]
+                    report no such problem; the side at fault is unknown"]
         );
-        assert_eq!(found(2, |_, _| 1.0, &[(2, 1, Over::Udp)]), ["reach n2 cannot reach n1 over UDP"]);
+        assert_eq!(
+            found(2, |_, _| 1.0, &[(2, 1, Over::Udp)]),
+            ["reach n2 cannot reach n1 over UDP; the side at fault is unknown"]
+        );
     }
 
     #[test]
@@ -327,7 +345,7 @@ mod tests {
             [
                 "reach n4 cannot be reached by n1, n2 over TCP; the other 4 report no such \
                     problem",
-                "reach n6 cannot reach n7 over TCP; the other 5 report no such problem"
+                "reach n6 cannot reach n7 over TCP; the other 5 report no such problem; the side at fault is unknown"
             ]
         );
     }

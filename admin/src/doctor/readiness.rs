@@ -122,7 +122,7 @@ fn probe_of(member: &Member, report: Option<&Report>) -> ProbeReport {
 /// Returns the members that are isolated or cannot join, according to the findings.
 fn cut_off_members(findings: &[Located]) -> BTreeSet<String> {
     let mut members = BTreeSet::new();
-    for Located { node, finding } in findings {
+    for Located { node, finding, .. } in findings {
         if CUT_OFF_KINDS.contains(&finding.about) {
             members.insert(node.clone());
             members.extend(finding.involves.iter().cloned());

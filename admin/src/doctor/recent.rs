@@ -93,6 +93,8 @@ pub(crate) struct Recent {
     last_answer: Option<Instant>,
     /// The last time at which the node was isolated.
     last_isolation: Option<Instant>,
+    /// The last time at which the process had no free file descriptor.
+    pub(super) last_descriptor_shortage: Option<Instant>,
     pub(super) paths: Paths,
     pub(super) pings: Pings,
 }

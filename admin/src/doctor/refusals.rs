@@ -11,7 +11,7 @@ use std::time::Duration;
 use actix_memberlist::internal::JoinHealth;
 use actix_memberlist::{Cluster, Member, MemberState, Refusal, RefusedPeer, View};
 
-use super::finding::{Finding, Kind, finding};
+use super::finding::{Finding, Kind, Located, finding};
 use super::joining;
 use crate::clock::since;
 
@@ -42,6 +42,18 @@ pub(super) fn findings(node: &Cluster, health: &JoinHealth, refused: &[RefusedPe
     }
 
     described.into_iter().map(|(_, finding)| finding).collect()
+}
+
+/// Drops the refusals that blame only an address, if another node knows the name of the member at that address.
+pub(super) fn prefer_names(findings: &mut Vec<Located>) {
+    let refusals = findings.iter().filter(|located| located.finding.about == Kind::Refused);
+    let named_hosts: BTreeSet<_> = refusals.flat_map(|located| located.finding.involves.clone()).collect();
+    findings.retain(|located| {
+        !located
+            .culprits()
+            .iter()
+            .any(|culprit| named_hosts.contains(culprit) && located.finding.involves.is_empty())
+    });
 }
 
 /// Returns the peers that this node still refuses, each with its finding. No two findings have the same cause.

@@ -1,10 +1,18 @@
-//! Completes the findings of nodes up to version 0.1.2, which report only a category and a text.
+//! Completes a reported finding with what only its text reveals. Nodes up to version 0.1.2 report nothing but a category
+//! and a text.
 
 use super::finding::{Finding, Kind};
 use crate::warnings::{PEER_FIELDS, without_instance};
 
-/// Adds what the text reveals about the members concerned. The findings of newer nodes are returned unchanged.
-pub(super) fn upgrade(finding: Finding) -> Finding {
+/// Adds whether a finding only warns about the future, and which members a finding of version 0.1.2 concerns.
+pub(super) fn upgrade(mut finding: Finding) -> Finding {
+    finding.is_harmless = match finding.about {
+        // All releases use these words for a certificate that is invalid now.
+        Kind::Certificate => !finding.text.contains("peers reject it"),
+        Kind::NoSeeds | Kind::MapTtl => true,
+        _ => false,
+    };
+
     // Newer nodes give every finding an age.
     if finding.seconds.is_some() {
         return finding;

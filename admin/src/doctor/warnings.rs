@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use actix_memberlist::{LogCause, Member, View};
 
-use super::finding::{Finding, Kind, finding, without_amounts};
+use super::finding::{Finding, Kind, Located, finding, without_amounts};
 use crate::warnings::Warning;
 
 /// Maximum number of distinct warnings reported, newest first.
@@ -45,6 +45,18 @@ fn describe(warning: &Warning, view: &View) -> Option<Finding> {
     Some(finding(Kind::Log, &warning.text).involving(&names))
 }
 
+/// Replaces a finding that is a whole log line with a finding that has only the line's message. The line becomes its
+/// symptom, so that lines which differ only in their fields have one headline.
+pub(super) fn shorten(located: Located) -> Located {
+    let words = located.finding.text.split(' ');
+    let message: Vec<_> = words.take_while(|word| !word.contains('=')).collect();
+    let message = message.join(" ");
+    if located.finding.about != Kind::Log || message.is_empty() || message == located.finding.text {
+        return located;
+    }
+    Located { node: located.node.clone(), finding: finding(Kind::Log, message), symptoms: vec![located] }
+}
+
 fn is_relevant(cause: Option<LogCause>, has_fallen_back: bool) -> bool {
     match cause {
         None | Some(LogCause::PeerFile) => true,
@@ -68,6 +80,21 @@ fn find_member<'a>(view: &'a View, name_or_address: &str) -> Option<&'a Arc<Memb
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn lines_that_differ_only_in_their_fields_have_one_headline() {
+        let lines =
+            ["a save failed name=a tries=1", "a save failed name=a tries=2", "a save failed name=b tries=1"];
+        let findings = lines.map(|line| shorten(finding(Kind::Log, line).located_at("n1")));
+        let causes =
+            serde_json::json!(super::super::causes::merge(&findings, std::time::SystemTime::UNIX_EPOCH));
+
+        assert_eq!(causes.as_array().unwrap().len(), 1);
+        assert_eq!(causes[0]["summary"], "n1: a save failed");
+        let symptoms: Vec<_> =
+            causes[0]["symptoms"].as_array().unwrap().iter().map(|line| &line["summary"]).collect();
+        assert_eq!(symptoms, ["n1: a save failed name=a tries=1", "n1: a save failed name=b tries=1"]);
+    }
 
     #[test]
     fn relevance_depends_on_the_cause_and_on_the_state_of_the_node() {

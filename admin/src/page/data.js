@@ -9,7 +9,11 @@ const amount = new Intl.NumberFormat().format;
 const byMember = counts => listed(Object.entries(counts).map(([member, number]) => member + " (" + amount(number) + ")"));
 const fullness = ({ percent_full }) => (percent_full >= nearlyFull ? "nearly full" : "");
 // `doctor` omits what is normal in a start, and what follows from another problem.
-const isReported = prefix => (findings ?? []).some(({ about }) => about.startsWith(prefix)) || doctorError !== "";
+const isReported = prefix => (findings ?? []).flatMap(finding => [finding, ...finding.symptoms ?? []]).some(({ about }) => about.startsWith(prefix)) || doctorError !== "";
+
+// A session store has five maps, and one row of its own. Such a map is listed only if it has a problem.
+const sessionMap = /^(.+?)(\.(revoked|allowed|rules|cookie-key))?$/;
+const isSessionMap = ({ name }) => surveys.maps.maps.some(other => other.name === name.match(sessionMap)[1] + ".revoked");
 
 const lastRun = ({ outcome, node, started }) => outcome + " on " + node + ", " + span(now() - Date.parse(started)) + " ago";
 
@@ -47,7 +51,7 @@ const dataTables = [
       [name ?? "other topics of " + kind, amount(subscribers), amount(per_second), byMember(missed) && "missed on " + byMember(missed)],
   },
   {
-    route: "maps", field: "maps", header: ["Map", "Entries", "Full"],
+    route: "maps", field: "maps", isMinor: isSessionMap, header: ["Map", "Entries", "Full"],
     row: map => [map.name, amount(map.entries), map.percent_full + " %", joined([fullness(map), isReported("map_") && listed(map.problems)], "; ")],
   },
 ];
@@ -75,8 +79,9 @@ const dataRow = cells => {
 };
 
 const drawData = () => {
-  const tables = dataTables.flatMap(({ route, field, header, row }) => {
-    const rows = (surveys[route]?.[field] ?? []).map(row).sort((one, other) => !one.at(-1) - !other.at(-1));
+  const tables = dataTables.flatMap(({ route, field, header, row, isMinor }) => {
+    const items = (surveys[route]?.[field] ?? []).filter(item => !isMinor?.(item) || row(item).at(-1));
+    const rows = items.map(row).sort((one, other) => !one.at(-1) - !other.at(-1));
     const omitted = rows.splice(maxLines).length;
     return rows.length ? [{ key: route, header, rows, omitted, content: JSON.stringify([rows, omitted]) }] : [];
   });

@@ -8,6 +8,7 @@ const marks = {
   warning: "with a warning", drained: "drained", left: "left", unknown: "unknown",
 };
 
+const byPresenceAndName = (one, other) => (one.state === "left") - (other.state === "left") || byName(one.name, other.name);
 const isDrained = ({ tags }) => "drain" in tags;
 const versionOf = ({ version, tls }) => joined([version && "version " + version, tls && "TLS " + tls], "\n");
 const roundTripOf = ({ rtt_ms }) => (rtt_ms == null ? "" : rtt_ms.toFixed(1) + "\u00a0ms");
@@ -47,7 +48,7 @@ const drawLegend = all => {
 
 const drawBoxes = problems => {
   const blamed = problemsByMember(problems), alone = isAlone();
-  const all = [...members.values()].sort((one, other) => byName(one.name, other.name)).map(member => {
+  const all = [...members.values()].sort(byPresenceAndName).map(member => {
     const [mark, status] = statusOf(member, blamed.get(member.name), alone);
     return { ...member, key: member.name, mark, status };
   });

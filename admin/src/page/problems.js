@@ -14,8 +14,8 @@ const findingsAbout = (...kinds) => (findings ?? []).filter(({ about }) => kinds
 const isAlone = () => findingsAbout("alone").length > 0;
 const currentMembers = () => [...members.values()].filter(({ state }) => state !== "left");
 
-const fromFinding = ({ about, summary, culprits, reporters, reporter_count, since, advice, severity }) => ({
-  about, summary, culprits, reporters, reporter_count, advice, severity,
+const fromFinding = ({ about, summary, culprits, reporters, reporter_count, since, advice, severity, symptoms }) => ({
+  about, summary, culprits, reporters, reporter_count, advice, severity, symptoms,
   since: since && Date.parse(since),
   detail: reporters.length ? "Reported by " + listed(reporters, reporter_count) + "." : "",
 });
@@ -32,8 +32,8 @@ const fromState = (all, state, severity) => {
     const [{ since, why }] = group;
     const detail = group.length > 1 ? "They failed together, possibly in a network partition."
       : why ? "Evidence: " + why.evidence.text + "." : "";
-    const { advice } = findingsAbout(...kinds).find(({ culprits }) => group.some(({ name }) => culprits.includes(name))) ?? {};
-    return { about: state, summary: describe(group), headline, culprits: namesOf(group), since, detail, advice, severity };
+    const { advice, symptoms } = findingsAbout(...kinds).find(({ culprits }) => group.some(({ name }) => culprits.includes(name))) ?? {};
+    return { about: state, summary: describe(group), headline, culprits: namesOf(group), since, detail, advice, severity, symptoms };
   });
 };
 
@@ -88,11 +88,15 @@ const adviceElement = ({ advice, culprits }) => {
   return parent("p", "advice", parts.map((part, index) => parent(index % 2 ? "code" : "span", "", unbroken(part))));
 };
 
+const symptomsElement = symptoms =>
+  parent("details", "soft", [element("summary", count(symptoms.length, "symptom")), ...symptoms.map(({ summary }) => element("p", summary))]);
+
 const problemElement = problem => {
-  const { severity, summary, culprits, advice } = problem, member = culprits.find(name => members.has(name));
+  const { severity, summary, culprits, advice, symptoms } = problem, member = culprits.find(name => members.has(name));
   const title = parent("div", "title", [element("span", severities[severity], "badge " + severity), parent("strong", "", unbroken(summary + "."))]);
   if (member && culprits.length === 1) title.append(Object.assign(opener(member), { textContent: "Details", ariaLabel: "Details of " + member }));
-  return parent("li", severity, [title, element("p", "", "detail soft"), ...(advice ? [adviceElement(problem)] : [])]);
+  const extras = [advice && adviceElement(problem), symptoms?.length && symptomsElement(symptoms)].filter(Boolean);
+  return parent("li", severity, [title, element("p", "", "detail soft"), ...extras]);
 };
 
 const drawProblems = problems => {
@@ -105,7 +109,7 @@ const drawProblems = problems => {
   byId("main").classList.toggle("old", hasLostContact());
 
   const rows = problems.slice(0, maxLines), omitted = problems.length - rows.length;
-  const keyed = rows.map((row, key) => ({ ...row, key, content: JSON.stringify([row.severity, row.summary, row.advice]) }));
+  const keyed = rows.map((row, key) => ({ ...row, key, content: JSON.stringify([row.severity, row.summary, row.advice, row.symptoms?.length]) }));
   show(byId("wrong"), keyed, problemElement);
   rows.forEach(({ since, detail }, index) => {
     const start = since && "Since " + clock(since) + " (" + span(now() - since) + ").";

@@ -161,9 +161,8 @@ impl Truth {
             Cause::UnsavedMap(host) => ("map_file", "MapNotSaved", vec![*host]),
             Cause::FullMap(host) => ("map_full", "MapNearlyFull", vec![*host]),
             // Of two copies, neither is known to be the wrong one.
-            Cause::DifferingCopies([original, copy]) => {
-                self.findings.push(Expected::required(format!("map_differs n{original}")));
-                ("map_differs", "MapDiffers", vec![*copy])
+            Cause::DifferingCopies([one, other]) => {
+                ("map_differs", "MapDiffers", vec![*one.min(other), *one.max(other)])
             }
             // `doctor` reports the warning in the log, but only for a minute.
             Cause::LostState(_) => {

@@ -1,4 +1,4 @@
-//! A service with sessions, a map, a rate limit, keyed actors, a scheduled job and a singleton.
+//! A service with sessions, two maps, a rate limit, keyed actors, a scheduled job and a singleton.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -37,6 +37,7 @@ pub(super) struct Application {
     pub carts: Keyed,
     pub fenced_carts: Keyed,
     pub flags: SharedMap<u8, bool>,
+    pub logins: SharedMap<u64, Vec<u8>>,
     pub job_runs: Rc<Cell<usize>>,
     /// The singleton holds a second strong reference while it runs.
     singleton: Rc<()>,
@@ -45,16 +46,24 @@ pub(super) struct Application {
 }
 
 impl Application {
-    pub(super) async fn start(node: &Cluster, leases: MemoryLeaseStore, progress: MemoryStore) -> Self {
+    pub(super) async fn start(
+        node: &Cluster,
+        leases: MemoryLeaseStore,
+        progress: MemoryStore,
+        disk: Option<MemoryStore>,
+    ) -> Self {
         let services = Services::start(node).await.unwrap();
         let job_runs = Rc::new(Cell::new(0));
         let runs = job_runs.clone();
         let job = services.schedule("report", Schedule::every(secs(10)));
         let job = job.progress_options(MapOptions::new().persist_in_memory(progress));
 
-        let (sessions, flags, job) = tokio::join!(
+        let login_options = disk.into_iter().fold(MapOptions::new(), MapOptions::persist_in_memory);
+
+        let (sessions, flags, logins, job) = tokio::join!(
             ClusterSessionStore::open_with(node, SessionOptions::new().with_readiness_check()),
             node.shared_map_with("flags", MapOptions::new().with_readiness_check()),
+            node.shared_map_with("logins", login_options),
             job.start(async move |_: Run| runs.set(runs.get() + 1)),
         );
         job.unwrap().detach();
@@ -66,6 +75,7 @@ impl Application {
             carts: carts.keep_state().with_readiness_check().start().unwrap(),
             fenced_carts: fenced.start().unwrap(),
             flags: flags.unwrap(),
+            logins: logins.unwrap(),
             job_runs,
             _sessions: sessions.unwrap(),
             _rate_limit: services.rate_limiter("requests", 100, secs(60)).start().unwrap(),

@@ -1,6 +1,9 @@
 //! One cause has one finding, which names the replica to change.
 
-use memberlist_tests::{addr, secs};
+use std::sync::atomic::Ordering::Relaxed;
+
+use actix_memberlist::store::MemoryStore;
+use memberlist_tests::{addr, ms, secs};
 use tokio::time::sleep;
 
 use super::application::AddItem;
@@ -165,6 +168,56 @@ fn misspelt_seed_is_the_only_finding() {
         let pod = platform.start(0, &[("JOIN", "pears")]).await;
         sleep(secs(130)).await;
         assert!(pod.only_finding("join", &["web-0"]).await.advice.contains("spelling"));
+    });
+}
+
+#[test]
+fn dns_outage_is_blamed_on_dns_and_not_on_the_seeds() {
+    Platform::run(0, async |platform| {
+        let old = platform.start_all(0..2, &[]).await;
+        for host in [0, 2] {
+            platform.machine(host).is_dns_down.store(true, Relaxed);
+        }
+        let new = platform.start(2, &[]).await;
+        platform.unlist(2);
+        sleep(secs(150)).await;
+
+        let mut hints = old[1].doctor().await.hints;
+        assert_eq!(hints.len(), 1, "{hints:#?}");
+        for found in [hints.remove(0), new.only_finding("join", &["web-2"]).await] {
+            assert!(found.advice.starts_with("Check the DNS servers"), "{found:?}");
+        }
+        for pod in [&old[0], &new] {
+            let log = format!("{:?}", pod.warnings());
+            assert!(
+                log.contains("DNS servers") && !log.contains("bootstrap") && !log.contains("remove"),
+                "{log}"
+            );
+        }
+    });
+}
+
+#[test]
+fn save_is_reported_after_ten_seconds_and_is_not_repeated() {
+    Platform::run(0, async |platform| {
+        let disk = MemoryStore::new();
+        platform.machine(0).disk = Some(disk.clone());
+        let pod = platform.start_all([0], &[]).await.remove(0);
+        sleep(secs(5)).await;
+
+        disk.slow(secs(60));
+        let saves = disk.saves();
+        pod.app().logins.insert(1, Vec::new()).unwrap();
+        sleep(ms(9900)).await;
+        assert!(pod.doctor().await.findings.is_empty());
+        sleep(ms(300)).await;
+        let found = pod.only_finding("map_file", &["web-0"]).await;
+        assert!(found.summary.ends_with("the disk has not responded for 10s"), "{found:?}");
+        assert!(pod.node.metrics().maps["logins"].is_save_failing);
+
+        sleep(secs(55)).await;
+        assert!(pod.doctor().await.findings.is_empty());
+        assert_eq!(disk.saves(), saves + 1);
     });
 }
 

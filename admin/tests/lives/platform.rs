@@ -1,20 +1,24 @@
 //! The network, the DNS and the lease store on which pods run.
 
-use std::cell::RefCell;
+use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 
 use actix::Arbiter;
 use actix_memberlist::internal::builder_from_variables;
 use actix_memberlist::store::MemoryStore;
 use actix_memberlist::testing::memory::MemoryNetwork;
-use actix_memberlist::{ClusterBuilder, Resolver, Resolving};
+use actix_memberlist::{ClusterBuilder, Resolver, Resolving, Tls};
 use actix_memberlist_admin::LogLines;
 use actix_memberlist_services::MemoryLeaseStore;
 use futures_util::future::{join_all, ready};
 use memberlist_tests::log::Log;
+use memberlist_tests::mtu::BlackHoles;
 use memberlist_tests::records::Records;
+use memberlist_tests::wall_clock::WallClock;
 use memberlist_tests::{addr, ms, paused, secs};
 use tokio::time::sleep;
 use tracing_subscriber::prelude::*;
@@ -26,12 +30,27 @@ use crate::fault_pairs::logs::Logs;
 /// Environment variables, without their prefix.
 pub(super) type Variables<'a> = &'a [(&'a str, &'a str)];
 
+/// The parts of a host that can be faulty. They outlive its pods.
 #[derive(Clone)]
-struct Dns(Arc<Mutex<Records>>);
+pub(super) struct Machine {
+    pub clock: WallClock,
+    /// The disk for logins, if the application saves them.
+    pub disk: Option<MemoryStore>,
+    pub tls: Option<Tls>,
+    pub is_dns_down: Arc<AtomicBool>,
+}
+
+struct Dns {
+    records: Arc<Mutex<Records>>,
+    is_down: Arc<AtomicBool>,
+}
 
 impl Resolver for Dns {
     fn resolve(&self, name: &str, _: u16) -> Resolving {
-        let addrs: Vec<_> = self.0.lock().unwrap().look_up().into_iter().map(addr).collect();
+        if self.is_down.load(Relaxed) {
+            return Box::pin(ready(Err(ErrorKind::TimedOut.into())));
+        }
+        let addrs: Vec<_> = self.records.lock().unwrap().look_up().into_iter().map(addr).collect();
         let exists = name == "peers" && !addrs.is_empty();
         Box::pin(ready(if exists { Ok(addrs) } else { Err(ErrorKind::NotFound.into()) }))
     }
@@ -39,7 +58,9 @@ impl Resolver for Dns {
 
 pub(super) struct Platform {
     pub network: MemoryNetwork,
-    dns: Dns,
+    pub black_holes: BlackHoles,
+    machines: RefCell<BTreeMap<usize, Machine>>,
+    dns: Arc<Mutex<Records>>,
     leases: MemoryLeaseStore,
     progress_files: RefCell<BTreeMap<usize, MemoryStore>>,
     /// The rejoin files of the hosts that have one.
@@ -54,7 +75,9 @@ impl Platform {
         paused(async {
             let platform = Self {
                 network: MemoryNetwork::new(ttl),
-                dns: Dns(Arc::new(Mutex::new(Records::new(secs(1), secs(ttl))))),
+                black_holes: BlackHoles::default(),
+                machines: RefCell::default(),
+                dns: Arc::new(Mutex::new(Records::new(secs(1), secs(ttl)))),
                 leases: MemoryLeaseStore::default(),
                 progress_files: RefCell::default(),
                 rejoin_files: RefCell::default(),
@@ -71,6 +94,16 @@ impl Platform {
         self.pods.borrow().clone()
     }
 
+    pub(super) fn machine(&self, host: usize) -> RefMut<'_, Machine> {
+        let healthy = || Machine {
+            clock: WallClock::new(&self.network),
+            disk: None,
+            tls: None,
+            is_dns_down: Arc::default(),
+        };
+        RefMut::map(self.machines.borrow_mut(), |machines| machines.entry(host).or_insert_with(healthy))
+    }
+
     pub(super) fn builder(&self, host: usize, variables: Variables<'_>) -> ClusterBuilder {
         let name = format!("web-{host}");
         let key = "11".repeat(32);
@@ -79,14 +112,16 @@ impl Platform {
         let environment =
             merged.into_iter().map(|(name, value)| (format!("MEMBERLIST_{name}").into(), value.into()));
 
-        builder_from_variables(environment)
+        let Machine { clock, tls, is_dns_down, .. } = self.machine(host).clone();
+        let builder = builder_from_variables(environment)
             .unwrap()
             .bind(addr(host))
-            .network(self.network.clone())
-            .resolver(self.dns.clone())
+            .network(self.black_holes.on(clock))
+            .resolver(Dns { records: self.dns.clone(), is_down: is_dns_down })
             .arbiter(Arbiter::current())
             .without_watchdog()
-            .rng_seed(self.pods().len() as u64)
+            .rng_seed(self.pods().len() as u64);
+        tls.into_iter().fold(builder, ClusterBuilder::tls)
     }
 
     /// Starts a pod whose readiness nobody probes.
@@ -109,7 +144,8 @@ impl Platform {
         let pod = Pod::start(host, node.clone(), log, &lines).await;
         let leases = self.leases.clone();
         let progress = self.progress_files.borrow_mut().entry(host).or_default().clone();
-        pod.run(async move { Application::start(&node, leases, progress).await });
+        let disk = self.machine(host).disk.clone();
+        pod.run(async move { Application::start(&node, leases, progress, disk).await });
         self.pods.borrow_mut().push(pod.clone());
         pod
     }
@@ -153,10 +189,10 @@ impl Platform {
 
     /// Adds the host to the DNS name of the seeds.
     pub(super) fn list(&self, host: usize) {
-        self.dns.0.lock().unwrap().publish(host);
+        self.dns.lock().unwrap().publish(host);
     }
 
     pub(super) fn unlist(&self, host: usize) {
-        self.dns.0.lock().unwrap().withdraw(host);
+        self.dns.lock().unwrap().withdraw(host);
     }
 }

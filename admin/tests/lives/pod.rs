@@ -31,6 +31,7 @@ pub(super) struct Finding {
     pub culprits: Vec<String>,
     pub summary: String,
     pub advice: String,
+    pub symptoms: Vec<serde_json::Value>,
 }
 
 #[derive(Clone)]

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use actix_memberlist::{Cluster, MapOptions, Until};
 use actix_memberlist_admin::{Access, Admin};
+use actix_memberlist_services::session::ClusterSessionStore;
 use actix_memberlist_services::{Schedule, Services};
 use actix_web::dev::ServerHandle;
 use actix_web::web::{self, Bytes};
@@ -278,6 +279,7 @@ fn page_shows_findings_history_and_lost_contact_in_a_browser() {
     // A drained member is marked, but is not a problem.
     let c = system.block_on(node("c", Some(&a)));
     browser.lists("#boxes .alive .name", &["a", "c"]);
+    browser.lists("#boxes .name", &["a", "c", FORGED]);
     browser.evaluate(
         "fetch('/cluster/v1/drain', { method: 'POST', headers: { 'content-type': 'application/json' }, \
          body: '{\"on\":true}' })",
@@ -377,12 +379,23 @@ fn page_presents_each_finding_by_its_fields_and_recovers_after_an_outage() {
     browser.until(HAS_NO_MARKUP);
     browser.until(FITS_THE_SCREEN);
 
+    check_symptoms(&mut browser, &mocks);
     check_other_culprits(&mut browser, &mocks);
     check_recovery_after_an_outage(&mut browser, &mocks);
     check_large_cluster(&mut browser, &mocks);
 
     drop(browser);
     system.block_on(async { tokio::join!(a.shutdown(), b.shutdown()) });
+}
+
+/// A symptom is listed below its cause, and does not colour the member that has reported it.
+fn check_symptoms(browser: &mut Browser, mocks: &Mutex<Mocks>) {
+    let mut cause = finding("map_file", "warning", "a cannot save", &["a"]);
+    cause["symptoms"] = json!([{ "about": "map_differs", "summary": format!("{FORGED}: differs") }]);
+    set_findings(mocks, &[cause]);
+    browser.lists("#wrong details > *", &["1 symptom", &format!("{FORGED}: differs")]);
+    browser.lists("#boxes .warning .name", &["a"]);
+    browser.until(HAS_NO_MARKUP);
 }
 
 /// Checks findings that blame no member, an address outside the cluster, and the node itself.
@@ -440,7 +453,7 @@ fn check_large_cluster(browser: &mut Browser, mocks: &Mutex<Mocks>) {
     browser.lists("#wrong strong", &["n400 is refused."]);
 }
 
-/// Starts a node with a nearly full map and a job that has failed and is paused.
+/// Starts a node with a session store, a nearly full map, and a job that has failed and is paused.
 async fn node_with_data(name: &str) -> Cluster {
     let node = node("n1", None).await;
     let services = Services::start(&node).await.unwrap();
@@ -448,6 +461,7 @@ async fn node_with_data(name: &str) -> Cluster {
     map.insert(1, "x".repeat(850_000)).unwrap();
     let job = services.schedule("<b>billing</b>", Schedule::every(Duration::from_secs(1 << 30)));
     job.start(async |_| Err::<(), _>(format!("<img src=x>{}", "y".repeat(200)))).await.unwrap().detach();
+    ClusterSessionStore::open(&node).await.unwrap();
     services.run_job("<b>billing</b>").await.unwrap();
     services.pause_job("<b>billing</b>", None).await.unwrap();
     node
@@ -464,6 +478,7 @@ fn page_lists_the_data_as_text_and_fits_a_phone() {
     browser.shows("#tables .jobs .troubled", "paused");
     browser.shows("#tables .jobs .problem", "<img src=x>");
     browser.lists("#tables .maps .troubled th", &[name]);
+    browser.until("!document.querySelector('#tables .maps').innerText.includes('session')");
     browser.until("!document.querySelector('#data :is(b, img, script)') && gaps.textContent === ''");
     browser.until(FITS_THE_SCREEN);
 }

@@ -12,6 +12,9 @@ use crate::output::{
 /// Maximum number of reporters that are printed by name.
 const MAX_REPORTERS: u64 = 5;
 
+/// Maximum number of symptoms that are printed below a finding.
+const MAX_SYMPTOMS: usize = 3;
+
 pub(super) async fn run(node: &Client, is_json: bool) -> Result<(), Failure> {
     let diagnosis = node.get("/v1/doctor").await?;
     print_object(&diagnosis, is_json, describe)?;
@@ -43,13 +46,24 @@ fn findings_table(findings: &[Value]) -> String {
     let mut rows = Vec::new();
     for finding in findings {
         rows.push(vec![text(&finding["about"]), summary(finding)]);
-        for detail in [describe_origin(finding), text(&finding["advice"])] {
+        let details = [describe_origin(finding), text(&finding["advice"])];
+        for detail in details.into_iter().chain(describe_symptoms(finding)) {
             if !detail.is_empty() {
                 rows.push(vec![String::new(), detail]);
             }
         }
     }
     format_table(&rows)
+}
+
+fn describe_symptoms(finding: &Value) -> Vec<String> {
+    let symptoms = items(&finding["symptoms"]);
+    let mut lines: Vec<_> = symptoms.iter().map(|symptom| format!("- {}", summary(symptom))).collect();
+    if lines.len() > MAX_SYMPTOMS {
+        lines.truncate(MAX_SYMPTOMS);
+        lines.push("- further symptoms are in the output of --json".to_owned());
+    }
+    lines
 }
 
 /// Returns the hints about replicas and jobs that do no work. A proxy and a lack of backups affect neither.
@@ -110,6 +124,18 @@ mod tests {
             "dead    n3 is dead\n        Began 1m 1s ago, at 2026-01-01T00:00:00Z. Reported by n1, n2.\n        \
              Restart it.\nsilent  n4 did not respond\n        Reported by 6 members."
         );
+    }
+
+    #[test]
+    fn first_three_symptoms_follow_their_cause() {
+        let printed = |count| {
+            let symptoms = vec![json!({ "about": "log", "summary": "n1: slow" }); count];
+            describe(
+                &json!({ "findings": [{ "about": "clock", "summary": "n3 is ahead", "symptoms": symptoms }] }),
+            )
+        };
+        assert_eq!(printed(3), format!("clock  n3 is ahead{}", "\n       - n1: slow".repeat(3)));
+        assert_eq!(printed(4), printed(3) + "\n       - further symptoms are in the output of --json");
     }
 
     #[test]
