@@ -179,7 +179,11 @@ stage_nightly-campaigns() {
     some_tests cargo test "${optimized[@]}" --test full sessions::half_year
 }
 
-stage_nightly-pairs() { some_tests cargo test "${optimized[@]}" --test admin fault_pairs::; }
+stage_nightly-pairs() { some_tests cargo test "${optimized[@]}" --test admin -- fault_pairs:: incidents::; }
+
+stage_nightly-incidents() {
+    some_tests "${cargo_with_wrapper[@]}" test "${all_tests[@]}" reference_service::incidents:: -- --ignored --test-threads 3
+}
 
 stage_nightly-simulate() {
     some_tests "${release_tests[@]}" --test lab -- --test-threads 1

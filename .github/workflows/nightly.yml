@@ -63,3 +63,14 @@ jobs:
         with:
           components: clippy
       - run: .ci/run nightly-lint nightly-docs nightly-semver nightly-counts
+
+  incidents:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    # One test mounts a file system, which needs root.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v5
+      - run: .ci/run nightly-incidents

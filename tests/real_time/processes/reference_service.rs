@@ -1,6 +1,8 @@
 //! The example `web_service`, and services like it, as processes behind a load balancer.
 
 mod added_fields;
+#[cfg(target_os = "linux")]
+mod incidents;
 mod on_call;
 mod one_replica;
 mod operations;

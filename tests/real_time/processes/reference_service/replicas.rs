@@ -55,6 +55,8 @@ pub struct Deployment {
     /// The value of `MEMBERLIST_KEY`.
     pub keys: String,
     pub balancer: Balancer,
+    /// The name of a replica whose log is not being read.
+    pub unread_log: Arc<Mutex<Option<String>>>,
     hosts: Vec<String>,
     disks: Directory,
     stdout: Lines,
@@ -73,6 +75,7 @@ impl Deployment {
             has_seeds: true,
             keys: KEY.to_owned(),
             balancer,
+            unread_log: Arc::default(),
             hosts,
             disks: Directory::new(),
             stdout: Lines::default(),
@@ -108,7 +111,7 @@ impl Deployment {
             .env("MEMBERLIST_JOIN", if self.has_seeds { seeds.join(",") } else { String::new() })
             .env("MEMBERLIST_KEY", &self.keys)
             .env("HTTP_ADDR", format!("{host}:{HTTP_PORT}"))
-            .env("DATA_DIR", self.disks.file(&name))
+            .env("DATA_DIR", self.data_dir(identity))
             .env("MEMBERLIST_SOCKET", self.socket(identity))
             .env("JOB_PERIOD_SECS", "1")
             // Short enough that the job catches up after a delay, instead of skipping occurrences.
@@ -121,13 +124,21 @@ impl Deployment {
 
         let stdout = self.stdout.clone();
         let log = self.log.clone();
+        let unread_log = self.unread_log.clone();
         let mut process = Process::reading(&mut command, move |line| append(&stdout, line));
         read_lines(process.stderr.take().unwrap(), move |line| {
+            while unread_log.lock().unwrap().as_ref() == Some(&name) {
+                thread::sleep(POLL_INTERVAL);
+            }
             // The test harness shows this output if the test fails.
             eprintln!("{name}: {line}");
             append(&log, format!("{name}: {line}"))
         });
         process
+    }
+
+    pub fn data_dir(&self, identity: usize) -> PathBuf {
+        self.disks.file(&format!("web-{identity}"))
     }
 
     fn socket(&self, identity: usize) -> PathBuf {
@@ -185,6 +196,10 @@ pub struct Replica {
 impl Replica {
     pub fn identity(&self) -> usize {
         self.identity
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.process.id()
     }
 
     fn keeps_connections_alive(&self) -> bool {

@@ -14,9 +14,10 @@ const SOCKETS: usize = 1000;
 const SERVICE_RESTART: [u8; 4] = [0x88, 2, 0x03, 0xf4];
 
 const PING: [u8; 2] = [0x89, 0];
-const MASKED_PONG: [u8; 6] = [0x8a, 0x80, 0, 0, 0, 0];
+pub const MASKED_PONG: [u8; 6] = [0x8a, 0x80, 0, 0, 0, 0];
 
-fn connect(replica: &Replica, user: usize) -> TcpStream {
+/// Requests a WebSocket, without waiting for the response.
+pub fn begin_to_connect(replica: &Replica, user: usize) -> TcpStream {
     let mut socket = TcpStream::connect(&replica.http_addr).unwrap();
     socket.set_read_timeout(Some(WAIT_LIMIT)).unwrap();
     let request = format!(
@@ -24,6 +25,11 @@ fn connect(replica: &Replica, user: usize) -> TcpStream {
          sec-websocket-version: 13\r\nsec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
     );
     socket.write_all(request.as_bytes()).unwrap();
+    socket
+}
+
+fn connect(replica: &Replica, user: usize) -> TcpStream {
+    let mut socket = begin_to_connect(replica, user);
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         head.extend(read::<1>(&mut socket));
