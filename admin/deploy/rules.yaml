@@ -332,7 +332,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The copies of the map {{ $labels.name }} of {{ $labels.job }} have differed for minutes"
-          runbook: "memberlist doctor names the replicas; compare their size limits, clocks and releases"
+          runbook: "memberlist doctor names the replicas; compare their size limits, clocks and releases, and check the MTU"
       - alert: MemberlistStatesLost
         expr: max_over_time(memberlist:keyed_losses:recent[7m])
         labels: { severity: warning }

@@ -187,7 +187,6 @@ fn remove_duplicates(findings: &mut Vec<Located>, reports: &ReportsByName<'_>) {
 
     joining::keep_one_cause(findings);
     refusals::prefer_names(findings);
-    failed::merge_pauses(findings);
     jobs::prefer_failures(findings);
     message_types::combine_nodes(findings);
 }

@@ -506,7 +506,7 @@ tests:
           - exp_labels: { severity: warning, job: m, name: flags }
             exp_annotations:
               summary: "The copies of the map flags of m have differed for minutes"
-              runbook: "memberlist doctor names the replicas; compare their size limits, clocks and releases"
+              runbook: "memberlist doctor names the replicas; compare their size limits, clocks and releases, and check the MTU"
     promql_expr_test: [*one_alert, *is_over]
 
   - name: the first loss of states counts, and its alert outlives the replica

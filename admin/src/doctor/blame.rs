@@ -10,6 +10,7 @@
 //! The symptom then moves into the finding to which it belongs.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter::successors;
 
 use super::finding::{Finding, Kind, Located, finding, list_names};
 
@@ -22,10 +23,7 @@ pub(super) fn assign(findings: Vec<Located>, live: &BTreeSet<&str>) -> Vec<Locat
         attach_to_causes(findings).into_iter().partition(|located| is_dispute(located, live));
 
     while let Some(culprits) = next_culprits(&disputes) {
-        let concerns_culprit = |located: &mut Located| {
-            parties(located).any(|name| culprits.iter().any(|culprit| culprit == name))
-        };
-        let symptoms = disputes.extract_if(.., concerns_culprit).collect();
+        let symptoms = disputes.extract_if(.., |located| concerns_any(located, &culprits)).collect();
         findings.push(describe_dispute(&culprits, symptoms));
     }
     findings
@@ -42,18 +40,14 @@ fn attach_to_causes(mut findings: Vec<Located>) -> Vec<Located> {
         located.finding.involves.retain(|peer| !explained.contains(peer));
     }
 
-    let mut roots = BTreeMap::new();
-    let mut symptoms = BTreeMap::<_, Vec<_>>::new();
-    for (index, located) in findings.into_iter().enumerate() {
-        // A cause can itself be a symptom. The chain ends, because `can_cause` has no cycles.
-        match std::iter::successors(direct_causes[index], |cause| direct_causes[*cause]).last() {
-            Some(root) => symptoms.entry(root).or_default().push(located),
-            None => _ = roots.insert(index, located),
-        }
+    // A cause can itself be a symptom. The chain ends, because `can_cause` has no cycles.
+    let root_of = |index: usize| successors(direct_causes[index], |cause| direct_causes[*cause]).last();
+    let mut findings: BTreeMap<_, _> = findings.into_iter().enumerate().collect();
+    for (index, root) in (0..direct_causes.len()).filter_map(|index| Some((index, root_of(index)?))) {
+        let symptom = findings.remove(&index);
+        findings.entry(root).and_modify(|cause| cause.symptoms.extend(symptom));
     }
-    let with_symptoms =
-        |(index, root)| Located { symptoms: symptoms.remove(&index).unwrap_or_default(), ..root };
-    roots.into_iter().map(with_symptoms).collect()
+    findings.into_values().collect()
 }
 
 /// An index of the findings that may have symptoms.
@@ -66,12 +60,11 @@ struct Causes<'a> {
 impl<'a> Causes<'a> {
     fn new(findings: &'a [Located]) -> Self {
         let mut by_member = BTreeMap::<_, BTreeMap<_, _>>::new();
-        for (index, located) in
-            findings.iter().enumerate().filter(|(_, located)| !located.finding.is_harmless)
-        {
-            // A fault of the network also affects the members that it involves.
+        let harmful = findings.iter().enumerate().filter(|(_, located)| !located.finding.is_harmless);
+        for (index, located) in harmful {
+            // A fault of the whole network and a failed join also affect the members that they involve.
             let Finding { about, involves, .. } = &located.finding;
-            let involved = involves.iter().filter(|_| about.disturbs_membership() && *about != Kind::Reach);
+            let involved = involves.iter().filter(|_| located.culprits().is_empty() || *about == Kind::Join);
             for member in located.culprits().iter().chain(involved).map(String::as_str).chain([ANY_MEMBER]) {
                 by_member.entry(member).or_default().entry(about).or_insert(index);
             }
@@ -133,8 +126,8 @@ fn is_dispute(Located { node, finding, .. }: &Located, live: &BTreeSet<&str>) ->
     matches!(finding.about, Kind::MapDiffers | Kind::Log) && has_peer && are_peers_live
 }
 
-fn parties(located: &Located) -> impl Iterator<Item = &str> {
-    located.finding.involves.iter().chain([&located.node]).map(String::as_str)
+fn concerns_any(located: &Located, members: &[String]) -> bool {
+    located.finding.involves.iter().chain([&located.node]).any(|name| members.contains(name))
 }
 
 /// Returns the member that has disputes with the most peers, if it stands out from them. Otherwise, returns that member
@@ -157,15 +150,13 @@ fn next_culprits(disputes: &[Located]) -> Option<Vec<String>> {
 /// Returns the finding for the second or the third step of the rule. `symptoms` is not empty.
 fn describe_dispute(culprits: &[String], symptoms: Vec<Located>) -> Located {
     let has_map = symptoms.iter().any(|located| located.finding.about == Kind::MapDiffers);
-    let (kind, evidence) =
-        if has_map { (Kind::MapDiffers, "shared maps") } else { (Kind::Log, "logged warnings") };
+    let kind = if has_map { Kind::MapDiffers } else { Kind::Log };
+    let evidence = if has_map { "as their shared maps show" } else { "as their logs show" };
 
     let culprits: Vec<_> = culprits.iter().map(String::as_str).collect();
-    let names = list_names(&culprits);
-    let blamed = if culprits.len() == 1 {
-        finding(kind, format!("{names} differs from the others, as their {evidence} show")).blaming(&culprits)
-    } else {
-        finding(kind, format!("{names} disagree, as their {evidence} show")).blaming_both_sides(&culprits)
+    let blamed = match culprits[..] {
+        [only] => finding(kind, format!("{only} differs from the others, {evidence}")).blaming(&culprits),
+        _ => finding(kind, format!("{} disagree, {evidence}", list_names(&culprits))).blaming_both(&culprits),
     };
 
     let reporters: BTreeSet<_> = symptoms.iter().map(|located| located.node.as_str()).collect();

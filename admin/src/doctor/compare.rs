@@ -102,8 +102,7 @@ fn blame_minorities(
         // Without a majority, either side may be at fault.
         let is_tie = minority.names.len() == majority.names.len();
         let mut finding = describe(minority, majority).reported_by(&both_sides);
-        finding =
-            if is_tie { finding.blaming_both_sides(&both_sides) } else { finding.blaming(&minority.names) };
+        finding = if is_tie { finding.blaming_both(&both_sides) } else { finding.blaming(&minority.names) };
 
         // The difference began when the younger of the two groups formed.
         let group_ages = [minority.age(setting_age), majority.age(setting_age)];
@@ -123,24 +122,18 @@ fn find_skipped_rollout(groups: &[Group<'_>]) -> Option<Located> {
         pairs.find(|(one, other)| !one.accepts_key_of(other) && other.accepts_key_of(one))?;
 
     let key_age = |group: &Group<'_>| group.age(|ages| ages.keys);
-    let (behind, ahead, rollout) = if key_age(receivers) >= key_age(senders) {
-        (receivers, senders, 1)
-    } else {
-        (senders, receivers, 2)
-    };
-    let subject = names_with_verb(&behind.names, "has", "have");
-    let text =
-        format!("{subject} missed a step of a key rotation, which cuts off {}", list_names(&ahead.names));
+    let has_missed_first = key_age(receivers) >= key_age(senders);
+    let [behind, ahead] = if has_missed_first { [receivers, senders] } else { [senders, receivers] };
+    let (rollout, keys) = if has_missed_first { (1, "OLD,NEW") } else { (2, "NEW,OLD") };
 
-    let mut finding = finding(Kind::Keys, text).blaming(&behind.names).reported_by(&behind.names);
-    finding.seconds = key_age(ahead);
-    if !behind.reports[0].keeps_keys {
-        let keys = if rollout == 1 { "OLD,NEW" } else { "NEW,OLD" };
-        let names = list_names(&behind.names);
-        finding.advice =
-            Some(format!("Finish rollout {rollout} first: restart {names} with the keys `{keys}`."));
-    }
-    Some(finding.located_at(behind.names[0]))
+    let subject = names_with_verb(&behind.names, "has", "have");
+    let text = format!("{subject} missed a step of a key rotation, and cannot talk to {}", ahead.names[0]);
+    let names = list_names(&behind.names);
+    let advice = format!("Finish rollout {rollout} first: restart {names} with the keys `{keys}`.");
+
+    let advice = (!behind.reports[0].keeps_keys).then_some(advice);
+    let finding = Finding { advice, seconds: key_age(ahead), ..finding(Kind::Keys, text) };
+    Some(finding.blaming(&behind.names).located_at(behind.names[0]))
 }
 
 fn describe_keys(minority: &Group<'_>, majority: &Group<'_>) -> Finding {

@@ -204,25 +204,6 @@ fn own_probation_finding(node: &Cluster, view: &View) -> Option<Finding> {
     Some(finding(Kind::Probation, format!("{name} is {description}")).blaming(&[name]).involving(&peers))
 }
 
-/// Moves the pause of a flapping member into the finding about its flapping, because both have one cause.
-pub(super) fn merge_pauses(findings: &mut Vec<Located>) {
-    let pauses: Vec<_> = findings.extract_if(.., |located| located.finding.about == Kind::Paused).collect();
-    for pause in pauses {
-        let flapping =
-            findings.iter_mut().find(|located| is_about_flapping_of(&located.finding, &pause.node));
-        if let Some(Located { finding, .. }) = flapping {
-            finding.text = format!("{}; {}", finding.text, pause.finding.text);
-        } else {
-            findings.push(pause);
-        }
-    }
-}
-
-fn is_about_flapping_of(finding: &Finding, name: &str) -> bool {
-    let Some([culprit]) = finding.culprits.as_deref() else { return false };
-    culprit == name && matches!(finding.about, Kind::Probation | Kind::Flapping)
-}
-
 /// Describes this node's probation, if a peer has reported one.
 pub(crate) fn describe_own_probation(node: &Cluster) -> Option<String> {
     let peer = node.on_probation_at()?;

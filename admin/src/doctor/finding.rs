@@ -120,7 +120,7 @@ impl Finding {
     }
 
     /// Blames the members on both sides of a problem, because nothing shows which side has caused it.
-    pub(super) fn blaming_both_sides(self, members: &[&str]) -> Self {
+    pub(super) fn blaming_both(self, members: &[&str]) -> Self {
         let text = format!("{}; the side at fault is unknown", self.text);
         Self { text, ..self.blaming(members) }
     }

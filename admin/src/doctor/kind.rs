@@ -144,7 +144,7 @@ impl Kind {
     }
 
     /// Returns whether the culprits of such a finding have lost contact with other members, or keep losing it.
-    pub(super) fn disturbs_membership(&self) -> bool {
+    fn disturbs_membership(&self) -> bool {
         matches!(
             self,
             Self::Alone
@@ -176,6 +176,7 @@ impl Kind {
             }
             Self::Join | Self::Refused => stops_connections,
             Self::Reach => stops_connections || is_flapping || *self == Self::Refused,
+            Self::Paused => is_flapping,
             Self::Loss => is_flapping || *self == Self::Paused,
             // A member whose traffic is refused is running, but looks dead. So may a partitioned member.
             Self::Dead => matches!(self, Self::Refused | Self::Cut),

@@ -109,13 +109,8 @@ fn loss_between_two_nodes(first: &str, second: &str, reports: &ReachByNode<'_>) 
 
     let text = format!("{first} and {second} lose {:.0} % of their pings", share * 100.0);
     let both = [first, second];
-    Some(
-        finding(Kind::Loss, text)
-            .blaming_both_sides(&both)
-            .involving(&[second])
-            .reported_by(&both)
-            .located_at(first),
-    )
+    let finding = finding(Kind::Loss, text).blaming_both(&both).involving(&[second]);
+    Some(finding.reported_by(&both).located_at(first))
 }
 
 /// Returns a finding if the member answers the pings of no peer at all (a blocked path), or if most of its peers report
@@ -221,7 +216,7 @@ fn describe_blocked_node(culprit: &str, paths: &[BlockedPath<'_>], node_count: u
 
     // If only one path is blocked, either end may be at fault.
     let blamed = match peers[..] {
-        [peer] => finding(Kind::Reach, text).blaming_both_sides(&[culprit, peer]),
+        [peer] => finding(Kind::Reach, text).blaming_both(&[culprit, peer]),
         _ => finding(Kind::Reach, text).blaming(&[culprit]),
     };
     let seconds = paths.iter().map(|path| path.seconds).max().unwrap_or_default();

@@ -48,12 +48,8 @@ pub(super) fn findings(node: &Cluster, health: &JoinHealth, refused: &[RefusedPe
 pub(super) fn prefer_names(findings: &mut Vec<Located>) {
     let refusals = findings.iter().filter(|located| located.finding.about == Kind::Refused);
     let named_hosts: BTreeSet<_> = refusals.flat_map(|located| located.finding.involves.clone()).collect();
-    findings.retain(|located| {
-        !located
-            .culprits()
-            .iter()
-            .any(|culprit| named_hosts.contains(culprit) && located.finding.involves.is_empty())
-    });
+    let is_named = |located: &Located| located.culprits().iter().any(|host| named_hosts.contains(host));
+    findings.retain(|located| !is_named(located) || !located.finding.involves.is_empty());
 }
 
 /// Returns the peers that this node still refuses, each with its finding. No two findings have the same cause.

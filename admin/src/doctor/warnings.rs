@@ -51,7 +51,8 @@ pub(super) fn shorten(located: Located) -> Located {
     let words = located.finding.text.split(' ');
     let message: Vec<_> = words.take_while(|word| !word.contains('=')).collect();
     let message = message.join(" ");
-    if located.finding.about != Kind::Log || message.is_empty() || message == located.finding.text {
+    let is_log_line = located.finding.about == Kind::Log && located.symptoms.is_empty();
+    if !is_log_line || message.is_empty() || message == located.finding.text {
         return located;
     }
     Located { node: located.node.clone(), finding: finding(Kind::Log, message), symptoms: vec![located] }

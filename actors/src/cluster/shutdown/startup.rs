@@ -16,6 +16,9 @@ impl GracefulShutdown {
     /// Runs the application's startup, and returns its result. If the startup fails or panics, or if the shutdown begins
     /// first, the node leaves the cluster and stops. The future requires tokio's timers.
     ///
+    /// No probe can arrive during the startup. A replica that has not found its cluster therefore takes no keys,
+    /// singletons or jobs until 15 s after the startup, of which at most two minutes count.
+    ///
     /// With [`on_signal`](Self::on_signal), a signal during this call or after its failure always ends the process.
     /// Usually `main` returns the error. However, a startup that blocks its thread cannot be cancelled, and tokio waits
     /// for a `spawn_blocking` task after `main`. The node still leaves, and the library exits with status 1, two seconds

@@ -80,6 +80,20 @@ fn symptom_of_a_symptom_belongs_to_the_first_cause() {
 }
 
 #[test]
+fn node_that_loses_packets_does_not_blame_a_peer_for_a_missing_report() {
+    let lossy = || ("n1", finding(Kind::Loss, "").blaming(&["n1"]));
+    let silent_at = |node| (node, finding(Kind::Silent, "").blaming(&["n3"]));
+    assert_eq!(verdicts([lossy(), silent_at("n1")]), ["loss n1 +1"]);
+    assert_eq!(verdicts([lossy(), silent_at("n2")]), ["loss n1 +0", "silent n3 +0"]);
+}
+
+#[test]
+fn pause_of_a_flapping_member_is_a_symptom() {
+    let paused = ("n3", finding(Kind::Paused, "").blaming(&["n3"]));
+    assert_eq!(verdicts([paused, ("n1", finding(Kind::Flapping, "").blaming(&["n3"]))]), ["flapping n3 +1"]);
+}
+
+#[test]
 fn shared_member_differs_from_the_others_and_keeps_its_data() {
     let [cause] = &diagnose(odd_copy())[..] else { panic!("not one cause") };
     assert_eq!(cause["summary"], "n3 differs from the others, as their shared maps show");
