@@ -6,7 +6,8 @@ use proc_macro2::{TokenStream, TokenTree};
 use crate::imports::{is, is_cfg_test, skip_item};
 use crate::text::read;
 
-const MACROS: [&str; 5] = ["error", "warn", "info", "debug", "trace"];
+/// `level` is the parameter of the macros that wrap the others.
+const MACROS: [&str; 6] = ["error", "warn", "info", "debug", "trace", "level"];
 
 /// Returns the field `node` of each log event in `code`, outside its unit tests, without spaces.
 fn node_fields(code: TokenStream) -> Vec<String> {

@@ -45,7 +45,7 @@ impl Failure {
 /// Logs an event with the names of the node and the job.
 macro_rules! log {
     ($monitor:expr, $level:ident, $($fields:tt)+) => {
-        tracing::$level!(node = $monitor.node.name(), name = &*$monitor.name, $($fields)+)
+        tracing::$level!(node = %$monitor.node.name(), name = &*$monitor.name, $($fields)+)
     };
 }
 

@@ -170,7 +170,8 @@ impl Campaign {
         let is_mixed = members.iter().any(|member| member.defect != replica.defect);
         let has_waited = members.iter().any(|member| member.started.elapsed() >= SEARCH_PERIOD);
         let is_due = has_waited || self.may_found_immediately(replica.defect);
-        if is_mixed || replica.may_found && is_due { Ok(()) } else { fail(Check::FoundsByTheRule) }
+        let may_found = replica.may_found || self.has_majority_with_callers(replica.defect);
+        if is_mixed || may_found && is_due { Ok(()) } else { fail(Check::FoundsByTheRule) }
     }
 
     pub fn unready_replica(&self) -> Option<String> {

@@ -123,6 +123,14 @@ impl Campaign {
         2 * self.other_seeds(defect).len() < self.listed_hosts().len()
     }
 
+    /// Like [`has_majority`](Self::has_majority), but also counts the seeds that can dial the replicas, and cannot be
+    /// dialled.
+    pub fn has_majority_with_callers(&self, defect: Option<Defect>) -> bool {
+        let mut others = self.other_seeds(defect);
+        others.retain(|host| !self.group(Some(Defect::UNDIALABLE)).any(|caller| caller.host == *host));
+        defect.is_none() && 2 * others.len() < self.listed_hosts().len()
+    }
+
     fn are_other_seeds_gone(&self, defect: Option<Defect>) -> bool {
         let others = self.other_seeds(defect);
         let is_listed = others.len() < self.listed_hosts().len();
