@@ -123,7 +123,7 @@ impl<'a> Causes<'a> {
 fn is_dispute(Located { node, finding, .. }: &Located, live: &BTreeSet<&str>) -> bool {
     let are_peers_live = finding.involves.iter().all(|peer| live.contains(peer.as_str()));
     let has_peer = finding.involves.iter().any(|peer| peer != node);
-    matches!(finding.about, Kind::MapDiffers | Kind::Log) && has_peer && are_peers_live
+    matches!(finding.about, Kind::MapDiffers | Kind::Udp | Kind::Log) && has_peer && are_peers_live
 }
 
 fn concerns_any(located: &Located, members: &[String]) -> bool {
@@ -149,9 +149,13 @@ fn next_culprits(disputes: &[Located]) -> Option<Vec<String>> {
 
 /// Returns the finding for the second or the third step of the rule. `symptoms` is not empty.
 fn describe_dispute(culprits: &[String], symptoms: Vec<Located>) -> Located {
-    let has_map = symptoms.iter().any(|located| located.finding.about == Kind::MapDiffers);
-    let kind = if has_map { Kind::MapDiffers } else { Kind::Log };
-    let evidence = if has_map { "as their shared maps show" } else { "as their logs show" };
+    let kinds = symptoms.iter().map(|located| located.finding.about.clone());
+    let kind = kinds.min_by_key(Kind::rank).unwrap_or(Kind::Log);
+    let evidence = match kind {
+        Kind::MapDiffers => "as their shared maps show",
+        Kind::Udp => "as their pings show",
+        _ => "as their logs show",
+    };
 
     let culprits: Vec<_> = culprits.iter().map(String::as_str).collect();
     let blamed = match culprits[..] {

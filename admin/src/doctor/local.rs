@@ -202,11 +202,12 @@ fn process_findings(admin: &AdminState) -> Vec<Finding> {
 
     let Counters { udp_lost, file_failures, panics, .. } = recent.increase();
     // The counter covers a whole minute. The pings show whether the loss continues.
-    if udp_lost >= MIN_UDP_LOST && !recent.pings.losses().is_empty() {
+    let involves: Vec<_> = recent.pings.losses().into_keys().collect();
+    if udp_lost >= MIN_UDP_LOST && !involves.is_empty() {
         let text = format!(
             "{udp_lost} probes in the last minute were answered only over TCP: UDP is blocked or lossy"
         );
-        findings.push(finding(Kind::Udp, text));
+        findings.push(Finding { involves, ..finding(Kind::Udp, text) });
     }
     if file_failures > 0 {
         let text = format!("reading or writing the rejoin file failed {}", format_times(file_failures));

@@ -128,13 +128,15 @@ fn loss_of_member(member: &str, reports: &ReachByNode<'_>) -> Option<Located> {
     let mean_share = losses.iter().map(|loss| loss.share).sum::<f32>() / peer_count as f32;
     let answers_no_peer = reporter_count == peer_count && losses.iter().all(|loss| loss.missed > 0);
     let is_reported_by_majority = reporter_count * 2 > peer_count;
+    // Paths that pass no ping at all are blocked, which has another finding and another remedy.
+    let passes_some_pings = losses.iter().any(|loss| loss.missed < MIN_MISSED_PINGS);
 
     let finding = if answers_no_peer && peer_count > 2 {
         let are_peers_tcp_only = reports.iter().all(|(name, reach)| *name == member || reach.tcp_only);
         let protocol = if are_peers_tcp_only { "TCP" } else { "UDP" };
         let text = format!("{member} answers no {protocol} pings from any of its {peer_count} peers");
         finding(Kind::Reach, text)
-    } else if is_reported_by_majority && mean_share >= MIN_LOSS {
+    } else if is_reported_by_majority && passes_some_pings && mean_share >= MIN_LOSS {
         let percent = mean_share * 100.0;
         let text = format!(
             "{member} loses {percent:.0} % of pings, as reported by {reporter_count} of {peer_count} peers"
@@ -342,6 +344,22 @@ mod tests {
                     problem",
                 "reach n6 cannot reach n7 over TCP; the other 5 report no such problem; the side at fault is unknown"
             ]
+        );
+    }
+
+    #[test]
+    fn member_that_is_cut_off_from_most_peers_is_blocked_and_not_lossy() {
+        let cut_off = Reach {
+            losses: [("n4".to_owned(), Loss { share: 1.0, missed: MIN_MISSED_PINGS })].into(),
+            blocked: vec![Blocked { to: "n4".to_owned(), over: Over::Udp, seconds: 40 }],
+            ..Reach::default()
+        };
+        let reports =
+            [("n1", cut_off.clone()), ("n2", cut_off), ("n3", Reach::default()), ("n4", Reach::default())];
+        let found: Vec<_> = findings(&reports.into()).iter().map(kind_and_text).collect();
+        assert_eq!(
+            found,
+            ["reach n4 cannot be reached by n1, n2 over UDP; the other 1 report no such problem"]
         );
     }
 

@@ -23,6 +23,9 @@ use crate::placement::hashing::slot_of;
 use crate::registry::inner::Inner;
 use crate::services::Services;
 
+/// The maximum number of peers that a failing readiness check names.
+const MAX_NAMED_PEERS: usize = 5;
+
 /// A handle for sending requests to a named group of keyed actors (virtual actors), wherever in the cluster
 /// they run.
 ///
@@ -125,7 +128,11 @@ impl From<&Keyed> for ReadinessCheck {
         add_hold(&route.inner, &is_held);
 
         let blocked_host = host.clone();
-        let obstacle = move || Some(format!("no connection with {}", blocked_host.blocked_peers().first()?));
+        let obstacle = move || {
+            let peers = blocked_host.blocked_peers();
+            let named_peers = &peers[..peers.len().min(MAX_NAMED_PEERS)];
+            (!peers.is_empty()).then(|| format!("no connection with {}", named_peers.join(", ")))
+        };
 
         let check = Self::new(description, move || {
             let stats = host.stats();

@@ -7,7 +7,7 @@ use actix_memberlist::testing::{Replica, TestCluster};
 use actix_memberlist::{Cluster, PeerMessage, ReadinessCheck};
 use actix_memberlist_services::{Keyed, MemoryLeaseStore, Services};
 use futures_util::future::join_all;
-use memberlist_tests::{ms, secs};
+use memberlist_tests::{addr, ms, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -87,7 +87,7 @@ impl Shop {
     /// Cuts the new replica off from one old replica, before it has started.
     fn cut(&self) {
         let far = self.cluster.replica(FAR).addr();
-        self.cluster.network().partition(&[far], &[memberlist_tests::addr(NEW)]);
+        self.cluster.network().partition(&[far], &[addr(NEW)]);
     }
 
     /// Asserts that each cart is available through `caller`, and has all of its items.
@@ -170,6 +170,70 @@ fn half_connected_replica_is_the_last_resort_when_all_old_replicas_leave() {
             shop.cluster.terminate(old, secs(30)).await;
         }
         shop.add_items(NEW, secs(10)).await;
+    });
+}
+
+#[test]
+fn half_connected_replica_stays_unready_and_loses_conflicts_when_its_last_reachable_peer_has_left() {
+    Shop::run(async |shop| {
+        shop.start_cut_off().await;
+        for old in [1, 0] {
+            shop.cluster.terminate(old, secs(30)).await;
+        }
+        shop.cluster.run_for(secs(120)).await;
+        assert_eq!(shop.new_replica().node().view().alive_count(), 1);
+        assert!(!shop.new_replica().is_ready(), "{}", shop.mode());
+        shop.add_items(FAR, secs(1)).await;
+
+        // A request that ignores the readiness must not replace the cart of the ready replica.
+        if shop.keeps_state {
+            let _ = shop.new_replica().app::<Keyed>().at("0").ask(&AddItem, secs(5)).await;
+        }
+        shop.cluster.heal();
+        shop.new_replica_becomes_ready(secs(90)).await;
+        shop.cluster.run_for(secs(10)).await;
+        shop.add_items(FAR, secs(5)).await;
+    });
+}
+
+#[test]
+fn half_connected_replica_stays_unready_when_its_reachable_peers_lose_their_machines() {
+    // The delay decides which peer the new replica suspects first.
+    for delay in [0, 1, 2].map(secs) {
+        Shop::run(async |shop| {
+            shop.start_cut_off().await;
+            shop.cluster.run_for(delay).await;
+            for old in [0, 1] {
+                shop.cluster.network().unplug(addr(old));
+            }
+            shop.cluster.run_for(secs(180)).await;
+            assert!(!shop.new_replica().is_ready(), "{}", shop.mode());
+        });
+    }
+}
+
+#[test]
+fn half_connected_replica_takes_its_keys_once_the_other_replica_is_dead() {
+    Shop::run(async |shop| {
+        shop.start_cut_off().await;
+        shop.cluster.kill(FAR).await;
+        shop.new_replica_becomes_ready(secs(30)).await;
+    });
+}
+
+#[test]
+fn half_connected_replicas_delay_no_new_key_of_a_young_replica() {
+    Shop::run(async |shop| {
+        let far = shop.cluster.replica(FAR);
+        shop.cluster.network().partition(&[far.addr()], &[addr(NEW), addr(NEW + 1)]);
+        let fill_new_carts = async {
+            for key in 0..200 {
+                let result = far.app::<Keyed>().at(&format!("new-{key}")).ask(&AddItem, ms(900)).await;
+                assert_eq!(result, Ok(1), "{}", shop.mode());
+                shop.cluster.run_for(ms(100)).await;
+            }
+        };
+        tokio::join!(shop.start(2), fill_new_carts);
     });
 }
 

@@ -105,6 +105,12 @@ fn shared_member_differs_from_the_others_and_keeps_its_data() {
 }
 
 #[test]
+fn lost_pings_belong_to_the_member_that_they_share() {
+    let lost = |node, peers: &[&str]| (node, finding(Kind::Udp, "").involving(peers));
+    assert_eq!(verdicts([lost("n2", &["n3"]), lost("n3", &["n1", "n2"])]), ["udp n3 +1"]);
+}
+
+#[test]
 fn both_sides_are_named_if_nothing_decides() {
     let pair = || [differs("n1", &["n2"]), differs("n2", &["n1"])];
     assert!(text(&diagnose(pair())[0]["summary"]).ends_with("the side at fault is unknown"));

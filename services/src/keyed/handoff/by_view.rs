@@ -14,6 +14,7 @@ use actix_memberlist::{Cluster, JoinState, View};
 
 use super::slot::PreviousOwner;
 use super::slots::Slots;
+use crate::placement::hashing::HostId;
 use crate::placement::offers::Hosts;
 use crate::placement::versions::{Offer, Placement, VersionHistory};
 use crate::singleton::join_gate::JoinGate;
@@ -123,23 +124,31 @@ impl ByView {
     }
 
     /// Makes the slots in which no actor has run wait for the hosts that are in `hosts`, but not in `before`.
-    pub(crate) fn follow_hosts(&self, before: &Hosts, hosts: &Hosts, slots: &mut Slots, now: Instant) {
+    /// `may_be_leaving` tells whether a host without an offer may have given it up.
+    pub(crate) fn follow_hosts(
+        &self,
+        before: &Hosts,
+        hosts: &Hosts,
+        may_be_leaving: impl Fn(&HostId) -> bool,
+        slots: &mut Slots,
+        now: Instant,
+    ) {
+        let is_discovered =
+            |host: &&HostId| **host != slots.local_host && before.all.binary_search(host).is_err();
+        let (owners, mut others): (Vec<_>, Vec<_>) =
+            hosts.all.iter().filter(is_discovered).cloned().partition(|host| hosts.has_offer(host));
+
         // A discovered host without an offer is usually just starting, and owns nothing. But if this host is new or
         // was alone, it may also be a leaving host that still holds states.
-        let asks_hosts_without_offer = self.is_new(now) || before.all.len() <= 1;
-        let (owners, others): (Vec<_>, Vec<_>) = hosts
-            .all
-            .iter()
-            .filter(|host| **host != slots.local_host && before.all.binary_search(host).is_err())
-            .cloned()
-            .partition(|host| hosts.has_offer(host));
+        let was_alone = before.all.len() <= 1;
+        others.retain(|host| was_alone || (self.is_new(now) && may_be_leaving(host)));
 
         // An established host must not stall its slots for an unknown host that it cannot reach.
         if !owners.is_empty() {
             let is_precaution = !self.is_new(now);
             slots.reconsider_unused(&owners, is_precaution, now);
         }
-        if asks_hosts_without_offer && !others.is_empty() {
+        if !others.is_empty() {
             let is_precaution = self.startup_delay_end <= now && !self.is_detached;
             slots.reconsider_unused(&others, is_precaution, now);
         }

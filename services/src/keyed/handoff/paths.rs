@@ -30,6 +30,7 @@ struct Path {
     next_test: Option<Instant>,
     /// The start of the first test since the last one that passed.
     unanswered_since: Option<Instant>,
+    last_passed: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -55,6 +56,10 @@ impl Paths {
 
     pub(crate) fn is_open(&self, peer: &NodeId) -> bool {
         self.by_peer.get(peer).is_some_and(|path| path.state == PathState::Open)
+    }
+
+    pub(crate) fn has_passed_since(&self, peer: &NodeId, time: Instant) -> bool {
+        self.by_peer.get(peer).is_some_and(|path| path.last_passed > Some(time))
     }
 
     /// Returns the peers whose paths are blocked.
@@ -95,6 +100,7 @@ impl Paths {
         if has_passed {
             path.state = PathState::Open;
             path.unanswered_since = None;
+            path.last_passed = Some(now);
             path.next_test = Some(now + TEST_INTERVAL);
         } else {
             path.next_test = Some(now + TEST_INTERVAL / 5);

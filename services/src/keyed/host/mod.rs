@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use actix::prelude::*;
+use actix_memberlist::internal::Eligibility;
 use actix_memberlist::{Cluster, Stopped, Subscription};
 use crossbeam_utils::atomic::AtomicCell;
 use tokio::sync::watch;
@@ -49,7 +50,7 @@ use super::key::StopReason;
 use super::reporting::loss::Loss;
 use super::reporting::reporter::Reporter;
 use super::state_types::StateTypes;
-use crate::eligibility::Standing;
+use crate::eligibility::{self, Standing};
 use crate::placement::hashing::HostId;
 use crate::placement::offers::{Hosting, Hosts};
 use crate::registry::entry::check_name;
@@ -444,7 +445,13 @@ impl Host {
         let previous = std::mem::replace(&mut self.hosts, hosts);
         match &mut self.source {
             PlacementSource::View(by_view) => {
-                by_view.follow_hosts(&previous, &self.hosts, &mut self.slots, clock::now());
+                // A host that has its slots has also received the marks that tell which replicas are leaving.
+                let may_be_leaving = |host: &HostId| {
+                    let eligibility = eligibility::of(&self.inner.read(), &host.node());
+                    !self.paths.is_finished()
+                        || matches!(eligibility, Eligibility::Stopping | Eligibility::Drained)
+                };
+                by_view.follow_hosts(&previous, &self.hosts, may_be_leaving, &mut self.slots, clock::now());
             }
             PlacementSource::Lease(by_lease) => {
                 if self.hosts.offers != previous.offers {

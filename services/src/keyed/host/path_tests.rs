@@ -6,10 +6,11 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use actix::prelude::*;
-use actix_memberlist::{Cluster, MemberState, NodeId};
+use actix_memberlist::internal::Eligibility;
+use actix_memberlist::{Cluster, Member, MemberState, NodeId};
 
 use super::Host;
-use crate::eligibility::Standing;
+use crate::eligibility::{self, Standing};
 use crate::keyed::clock;
 use crate::placement::offers::Hosting;
 use crate::registry::exchange::test_path;
@@ -43,17 +44,34 @@ impl Host {
             return BTreeSet::new();
         }
 
-        let mut peers = BTreeSet::from_iter(self.possible_owners());
-        // Two new hosts that are cut off from each other would otherwise withdraw and renew their offers forever.
-        let is_host = |peer: &&NodeId| self.hosts.all.iter().any(|host| host.node() == **peer);
-        peers.extend(self.paths.blocked().filter(is_host).cloned());
+        let view = node.view();
+        let member_of = |id: &NodeId| view.get(id.name()).filter(|member| member.id == *id);
 
         // A suspected member does not respond to anybody. Waiting for it would delay the handoffs from all others.
-        let view = node.view();
-        peers.retain(|id| {
-            view.get(id.name()).is_some_and(|member| member.id == *id && member.state == MemberState::Alive)
-        });
+        let mut peers = BTreeSet::from_iter(self.possible_owners());
+        peers.retain(|id| member_of(id).is_some_and(|member| member.state == MemberState::Alive));
+
+        let stays_blocked = |id: &&NodeId| member_of(id).is_some_and(|member| self.stays_blocked(member));
+        peers.extend(self.paths.blocked().filter(stays_blocked).cloned());
         peers
+    }
+
+    /// Returns whether a blocked path still counts, even if its member has no offer or is not alive.
+    fn stays_blocked(&self, member: &Member) -> bool {
+        match member.state {
+            // Two new hosts that are cut off from each other would otherwise withdraw and renew their offers forever.
+            MemberState::Alive => self.hosts.all.iter().any(|host| host.node() == member.id),
+            // Without a third replica that relays its pings, a running member looks dead too.
+            MemberState::Suspect | MemberState::Dead => !self.has_reached_eligible_owner_since(member.since),
+            MemberState::Left => false,
+        }
+    }
+
+    fn has_reached_eligible_owner_since(&self, time: Instant) -> bool {
+        let state = self.inner.read();
+        let is_eligible = |id: &NodeId| eligibility::of(&state, id) == Eligibility::Eligible;
+        let mut owners = self.hosts.offers.iter().map(|offer| offer.host.node());
+        owners.any(|id| self.paths.has_passed_since(&id, time) && is_eligible(&id))
     }
 
     /// Returns the other nodes that have an offer, or whose registry entries have not arrived yet.
