@@ -99,7 +99,8 @@ impl<'a> Causes<'a> {
     fn of_member(&self, member: &str, symptom: &Located) -> Option<usize> {
         let kinds = self.by_member.get(member)?;
         let (_, index) = kinds.iter().find(|(kind, _)| kind.can_cause(&symptom.finding.about))?;
-        Some(*index)
+        let is_itself = std::ptr::eq(&self.findings[*index], symptom);
+        (!is_itself).then_some(*index)
     }
 
     fn explained_peers(&self, symptom: &Located) -> Vec<String> {

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
 
-use super::finding::{Kind, Located, MAX_NAMES, list_names, to_strings};
+use super::finding::{Kind, Located, MAX_NAMES, UNKNOWN_SIDE, list_names, to_strings};
 use super::kind::Severity;
 
 /// Maximum number of reporters that are listed for one cause.
@@ -67,7 +67,6 @@ impl Cause {
         let symptoms = merge(group.iter().flat_map(|located| &located.symptoms), now);
         let own_age = group.iter().filter_map(|located| located.finding.seconds).max();
         let seconds = own_age.or(symptoms.iter().filter_map(|symptom| symptom.seconds).max());
-        let shown_symptoms = symptoms.into_iter().take(MAX_SYMPTOMS);
         Self {
             about: finding.about.clone(),
             severity: finding.about.severity(),
@@ -80,9 +79,13 @@ impl Cause {
             advice: finding.advice.clone().unwrap_or_else(|| finding.about.advice().to_owned()),
             at: node.clone(),
             text: mention_other_nodes(&finding.text, &nodes[1..]),
-            symptoms: shown_symptoms.map(|Self { about, summary, .. }| Symptom { about, summary }).collect(),
+            symptoms: symptoms.into_iter().take(MAX_SYMPTOMS).map(Self::into_symptom).collect(),
             is_harmless: finding.is_harmless,
         }
+    }
+
+    fn into_symptom(self) -> Symptom {
+        Symptom { about: self.about, summary: self.summary.replace(UNKNOWN_SIDE, "") }
     }
 
     /// Returns the sort key. A cause precedes all findings that its worst symptom would precede.

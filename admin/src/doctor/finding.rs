@@ -14,6 +14,9 @@ pub(super) const MAX_NAMES: usize = 5;
 /// The start of the finding that stands for the omitted findings of its kind, in all releases.
 const REMAINDER: &str = "the same applies to";
 
+/// The end of a finding that blames both sides.
+pub(super) const UNKNOWN_SIDE: &str = "; the side at fault is unknown";
+
 /// A problem that needs an operator's attention.
 ///
 /// Versions up to 0.1.2 know only `about` and `text`, and drop the other fields when they relay a report.
@@ -121,8 +124,7 @@ impl Finding {
 
     /// Blames the members on both sides of a problem, because nothing shows which side has caused it.
     pub(super) fn blaming_both(self, members: &[&str]) -> Self {
-        let text = format!("{}; the side at fault is unknown", self.text);
-        Self { text, ..self.blaming(members) }
+        Self { text: format!("{}{UNKNOWN_SIDE}", self.text), ..self.blaming(members) }
     }
 
     pub(super) fn involving(self, members: &[&str]) -> Self {

@@ -162,8 +162,8 @@ impl Kind {
         )
     }
 
-    /// Returns whether a member with such a finding can cause `symptom`, on itself or on a peer. No chain of causes may
-    /// return to its start.
+    /// Returns whether a member with such a finding can cause `symptom`, on itself or on a peer. No chain of different
+    /// categories may return to its start.
     pub(super) fn can_cause(&self, symptom: &Self) -> bool {
         let stops_connections = matches!(self, Self::Certificate | Self::OpenFiles | Self::Keys);
         let stops_messages = stops_connections || self.disturbs_membership();
@@ -182,7 +182,9 @@ impl Kind {
             Self::Dead => matches!(self, Self::Refused | Self::Cut),
             Self::Unreachable => is_flapping || matches!(self, Self::Refused | Self::Cut),
             Self::Udp => matches!(self, Self::Reach | Self::Loss | Self::UdpFallback),
-            Self::MapFile | Self::Files => *self == Self::OpenFiles,
+            Self::Files => *self == Self::OpenFiles,
+            // The maps of one member share its disk.
+            Self::MapFile => matches!(self, Self::OpenFiles | Self::MapFile),
             // The member that runs the job cannot save or share its record.
             Self::JobOverdue => {
                 stops_connections || matches!(self, Self::Reach | Self::Silent | Self::MapFile | Self::Clock)

@@ -212,7 +212,7 @@ fn save_is_reported_after_ten_seconds_and_is_not_repeated() {
         assert!(pod.doctor().await.findings.is_empty());
         sleep(ms(300)).await;
         let found = pod.only_finding("map_file", &["web-0"]).await;
-        assert!(found.summary.ends_with("the disk has not responded for 10s"), "{found:?}");
+        assert!(found.summary.ends_with("a write has not ended within 10s"), "{found:?}");
         assert!(pod.node.metrics().maps["logins"].is_save_failing);
 
         sleep(secs(55)).await;

@@ -77,7 +77,7 @@ impl Fault {
         }
     }
 
-    /// Returns the words of which the first finding or its advice must have one.
+    /// Returns a part of the advice that the first finding must have.
     fn remedy(self) -> &'static str {
         match self {
             Self::ExpiredCertificate | Self::ExpiredCertificateAndReset => "certificate",
@@ -163,6 +163,9 @@ fn check(
         if !findings.remove(index).symptoms.is_empty() {
             return Err("a warning about the future has symptoms");
         }
+    }
+    if age >= REPORTED_AFTER && findings.len() > 1 {
+        return Err("one fault has several findings");
     }
     if findings.iter().all(|finding| blames(finding, faulty)) {
         Ok(())

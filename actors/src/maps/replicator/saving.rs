@@ -111,7 +111,7 @@ impl Replication {
         let result = match timeout(SLOW_SAVE, &mut save).await {
             Ok(result) => result,
             Err(_) => {
-                self.report_save(file, Some(format!("the disk has not responded for {SLOW_SAVE:?}")));
+                self.report_save(file, Some(format!("a write has not ended within {SLOW_SAVE:?}")));
                 save.await
             }
         };

@@ -52,6 +52,20 @@ fn symptom_belongs_to_the_side_with_a_possible_cause() {
 }
 
 #[test]
+fn failing_disk_is_one_problem_however_many_maps_it_has() {
+    let unsaved = |node, map| (node, finding(Kind::MapFile, map));
+    let findings = [unsaved("n3", "flags"), unsaved("n3", "logins"), unsaved("n1", "prices")];
+    assert_eq!(verdicts(findings), ["map_file n3 +1", "map_file n1 +0"]);
+}
+
+#[test]
+fn symptom_with_a_cause_no_longer_says_that_the_side_is_unknown() {
+    let path = finding(Kind::Reach, "blocked").blaming_both(&["n1", "n3"]).involving(&["n3"]);
+    let causes = diagnose([("n1", path), ("n3", finding(Kind::OpenFiles, ""))]);
+    assert_eq!(causes[0]["symptoms"], json!([{ "about": "reach", "summary": "blocked" }]));
+}
+
+#[test]
 fn finding_that_cannot_cause_the_symptom_is_reported_beside_it() {
     let findings = odd_copy().into_iter().chain([("n1", finding(Kind::MapTtl, ""))]);
     assert_eq!(verdicts(findings), ["map_differs n3 +2", "map_ttl n1 +0"]);
@@ -132,7 +146,7 @@ fn no_chain_of_causes_returns_to_its_start() {
     let mut kinds = super::super::kind::tests::NAMES.map(|(kind, _)| kind).to_vec();
     while !kinds.is_empty() {
         let before = kinds.clone();
-        kinds.retain(|kind| before.iter().any(|symptom| kind.can_cause(symptom)));
+        kinds.retain(|kind| before.iter().any(|symptom| kind != symptom && kind.can_cause(symptom)));
         assert!(kinds.len() < before.len(), "{kinds:?}");
     }
 }

@@ -45,7 +45,10 @@ fn assert_blamed(deployment: &Deployment, replicas: &[Replica], remedy: &str, mu
         if age >= secs(90) {
             let status = deployment.cli(replica).arg("status").output().unwrap();
             assert!(status.status.code() == Some(1) && status.stdout.starts_with(b"web-2"), "{status:?}");
-            assert!(findings[0]["advice"].as_str().unwrap().contains(remedy), "{context}");
+            assert!(
+                findings.len() == 1 && findings[0]["advice"].as_str().unwrap().contains(remedy),
+                "{context}"
+            );
         }
         if age >= secs(300) {
             return;
