@@ -5,6 +5,7 @@ use memberlist_catalog::{Catalog, message};
 
 use super::known::HasChanges;
 use super::past_claims::PullClaims;
+use super::path_test::PathTest;
 use super::{Changes, Digest, Exchange, OpenFor, Pull};
 
 pub(crate) fn add(catalog: &mut Catalog) {
@@ -12,6 +13,7 @@ pub(crate) fn add(catalog: &mut Catalog) {
     message!(catalog, Digest);
     message!(catalog, HasChanges);
     message!(catalog, OpenFor);
+    message!(catalog, PathTest);
     message!(catalog, Pull);
     message!(catalog, PullClaims);
 
