@@ -133,7 +133,7 @@ pub use self::cluster::{Cluster, WeakCluster};
 pub use self::compat::*;
 pub use self::joining::discover;
 pub use self::maps::handles::{SharedCell, SharedCounter, SharedMap, SharedSet};
-pub use self::maps::replicator::MapOptions;
+pub use self::maps::local_map::MapOptions;
 pub use self::messaging::address::{Exposed, Remote};
 pub use self::messaging::channel::channel;
 pub use self::messaging::function::{concurrent_handler_fn, handler_fn};

@@ -9,7 +9,8 @@ use memberlist_protocol::wire::shared_state;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::shared_value::Change;
-use crate::maps::replicator::{Replicator, legacy, wire};
+use crate::maps::replicator::Replicator;
+use crate::maps::{legacy, wire};
 use crate::membership::delegates::shared_states::SCHEMAS;
 use crate::messaging::address::watch::FindEnded;
 use crate::messaging::dispatch::established::IsEstablished;

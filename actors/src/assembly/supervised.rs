@@ -14,7 +14,8 @@ use crate::cluster::handle::HandleNode;
 use crate::cluster::node_actor::Node;
 use crate::cluster::registration::Registration;
 use crate::context::NodeLocal;
-use crate::maps::replicator::{MapsNode, Replicator};
+use crate::maps::context::MapsNode;
+use crate::maps::replicator::Replicator;
 use crate::membership::broadcast_queue::{BroadcastQueue, QueueState};
 use crate::membership::context::MembershipNode;
 use crate::membership::delegates::{Delegates, DelegatesState};
@@ -142,7 +143,7 @@ fn supervise_replicator(
         local: node.local.clone(),
         messaging: node.messaging.clone(),
         joining: node.joining.clone(),
-        replicas: handle.replicas.clone(),
+        local_maps: handle.local_maps.clone(),
     });
     let state = Rc::default();
     let factory = move || Replicator::new(context.clone(), Rc::clone(&state));

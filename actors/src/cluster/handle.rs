@@ -17,7 +17,8 @@ use crate::cluster::shutdown_controls::ControlsSlot;
 use crate::cluster::simulation::{NetworkKind, SimulationRng};
 use crate::context::NodeShared;
 use crate::joining::JoiningNode;
-use crate::maps::replicator::{Replicas, Replicator};
+use crate::maps::local_maps::LocalMaps;
+use crate::maps::replicator::Replicator;
 use crate::messaging::context::MessagingNode;
 use crate::messaging::detached::DetachedSubscriptions;
 use crate::messaging::peer_link::Inbounds;
@@ -63,7 +64,7 @@ pub(crate) struct HandleNode {
     /// The keys of the `Shared` values attached to this node.
     pub(super) shared_values: Mutex<SortedSet<&'static str>>,
     /// The node's copies of shared maps, sets, cells and counters.
-    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) local_maps: Arc<LocalMaps>,
     /// The address of the `Replicator` actor. Opening the first shared map takes the address and leaves
     /// `None`.
     pub(crate) replicator: Mutex<Option<Addr<Replicator>>>,
@@ -110,12 +111,12 @@ impl HandleNode {
         state_settings: StateSettings,
     ) -> Self {
         let messaging = Arc::new(MessagingNode::new(joining.shared.clone()));
-        let replicas = Arc::new(Replicas::new(messaging.clone(), network.clone()));
+        let local_maps = Arc::new(LocalMaps::new(messaging.clone(), network.clone()));
 
         Self {
             core: joining.core.clone(),
             shared: joining.shared.clone(),
-            replicas,
+            local_maps,
             messaging,
             replicator: Mutex::default(),
             joining,
@@ -209,7 +210,7 @@ impl HandleNode {
         metrics.unreachable = view.unreachable().len() as u64;
         metrics.member_states = self.update_member_gauges(&view);
 
-        metrics.maps = self.replicas.metrics();
+        metrics.maps = self.local_maps.metrics();
         metrics.log_lines_left_out = self.core.logs.suppressed();
         #[cfg(feature = "tls")]
         {

@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 use crate::cluster::Cluster;
 use crate::cluster::registration::Registration;
 use crate::maps::handles::{Shareable, SharedMap};
-use crate::maps::replicator::MapOptions;
+use crate::maps::local_map::MapOptions;
 use crate::messaging::peer::{Peer, Sent};
 use crate::messaging::subscription::Subscription;
 use crate::metrics::{JobMetrics, KeyedMetrics, ScheduleMetrics};
@@ -284,7 +284,7 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     /// `confirmed` lists the nodes whose writes were fetched. Used by the services crate.
     #[doc(hidden)]
     pub async fn refresh(&self, within: Duration) -> FlushReport {
-        self.replica.refresh(within).await
+        self.local_map.refresh(within).await
     }
 }
 

@@ -70,7 +70,7 @@ impl HandleNode {
         let unforwarded_count = self.flush_recipients(work_deadline).await;
 
         // Hand the shared maps to the peers. From now on, writes to them are refused too.
-        let (_writes_refused, lost_maps) = self.replicas.hand_over(half_of_time_until(deadline)).await;
+        let (_writes_refused, lost_maps) = self.local_maps.hand_over(half_of_time_until(deadline)).await;
 
         // A node without peers cannot notify any, so its leave counts as announced.
         let view = self.core.view();

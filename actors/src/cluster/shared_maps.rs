@@ -1,5 +1,5 @@
 //! Methods that open shared maps, sets, cells and counters. The returned handles are typed views of local
-//! replicas, which the `Replicator` actor keeps in sync with other nodes.
+//! copies, which the `Replicator` actor keeps in sync with other nodes.
 
 use actix::{Addr, Recipient};
 use memberlist_protocol::internal::lock;
@@ -10,8 +10,10 @@ use crate::cluster::Cluster;
 use crate::cluster::checked_open::open_with_check;
 use crate::cluster::registration::Registration;
 use crate::maps::handles::{Shareable, SharedCell, SharedCounter, SharedMap, SharedSet, encoding};
+use crate::maps::local_map::MapOptions;
+use crate::maps::replicator::Replicator;
 use crate::maps::replicator::peer_call::PeerCall;
-use crate::maps::replicator::{MapOptions, Replicator, wire};
+use crate::maps::wire;
 use crate::public_types::message_type::shape;
 use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::readiness::ReadinessCheck;
@@ -76,8 +78,8 @@ impl Cluster {
         // Keep the replica unready until the map is open and synced.
         let description = format!("the shared value {name:?}");
         let build_check = |map: &SharedMap<K, V>| {
-            let replica = map.replica().clone();
-            ReadinessCheck::new(&description, move || !replica.awaits_sync())
+            let local_map = map.local_map().clone();
+            ReadinessCheck::new(&description, move || !local_map.awaits_sync())
         };
         open_with_check(self, &description, Box::pin(open), build_check).await
     }
@@ -191,7 +193,7 @@ impl Cluster {
 
         // A schema describes two types. For a map, these are the key and the value.
         let types = Schema { name: "".into(), message: shape::<K>(), result: shape::<V>() };
-        node.replicas.open(name, types, options).await.map(SharedMap::new)
+        node.local_maps.open(name, types, options).await.map(SharedMap::new)
     }
 
     /// Registers the `Replicator` actor when the first map is opened, so that a node without maps has no replication

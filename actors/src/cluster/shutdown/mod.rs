@@ -339,7 +339,7 @@ fn has_begun(cluster: &Cluster) -> bool {
 /// returns that time.
 fn begin(cluster: &Cluster) -> Instant {
     let node = cluster.node();
-    node.replicas.begin_shutdown();
+    node.local_maps.begin_shutdown();
     let earlier_start = node.begin_shutdown();
     if let Some(start) = earlier_start {
         return start.began_at;

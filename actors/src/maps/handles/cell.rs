@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::encoding::Shareable;
 use super::map::SharedMap;
 use super::replication::replication_methods;
-use crate::maps::replicator::Replica;
+use crate::maps::local_map::LocalMap;
 use crate::public_types::ShareError;
 
 /// A single value that is replicated across nodes. If writes conflict, the last write wins. Open a cell with
@@ -49,8 +49,8 @@ impl<T: Shareable> SharedCell<T> {
 }
 
 impl<T> SharedCell<T> {
-    fn replica(&self) -> &Arc<Replica> {
-        self.map.replica()
+    fn local_map(&self) -> &Arc<LocalMap> {
+        self.map.local_map()
     }
 }
 

@@ -8,7 +8,7 @@ use memberlist_protocol::wire::native;
 use super::encoding::{decode, encode};
 use super::map::SharedMap;
 use super::replication::replication_methods;
-use crate::maps::replicator::{MapOptions, Replica};
+use crate::maps::local_map::{LocalMap, MapOptions};
 use crate::public_types::ShareError;
 
 /// A replicated counter that every node can add to. Open it with
@@ -41,20 +41,20 @@ impl SharedCounter {
     }
 
     pub(crate) fn new(subtotals: SharedMap<u64, i64>) -> Result<Self, ShareError> {
-        let replica = subtotals.replica();
-        Self::check_options(&replica.options)?;
-        let local_key = encode(&replica.writer_id)?.into();
+        let local_map = subtotals.local_map();
+        Self::check_options(&local_map.options)?;
+        let local_key = encode(&local_map.writer_id)?.into();
         Ok(Self { subtotals, local_key })
     }
 
-    fn replica(&self) -> &Arc<Replica> {
-        self.subtotals.replica()
+    fn local_map(&self) -> &Arc<LocalMap> {
+        self.subtotals.local_map()
     }
 
     /// Returns the sum of all additions that this node has seen. The sum saturates at the limits of `i64`.
     pub fn get(&self) -> i64 {
-        let entries: Vec<_> = self.replica().read(|map| map.entries().collect());
-        let subtotals = entries.iter().filter_map(|entry| decode::<i64>(self.replica(), entry.value()?));
+        let entries: Vec<_> = self.local_map().read(|map| map.entries().collect());
+        let subtotals = entries.iter().filter_map(|entry| decode::<i64>(self.local_map(), entry.value()?));
         let sum: i128 = subtotals.map(i128::from).sum();
         sum.clamp(i64::MIN.into(), i64::MAX.into()) as i64
     }
@@ -64,7 +64,7 @@ impl SharedCounter {
     /// # Errors
     /// The same errors as [`SharedMap::insert`].
     pub fn add(&self, number: i64) -> Result<(), ShareError> {
-        self.replica().write(&self.local_key, |map| {
+        self.local_map().write(&self.local_key, |map| {
             let old_subtotal = self.local_subtotal(map).unwrap_or(0);
             let new_subtotal = old_subtotal.saturating_add(number);
             encode(&new_subtotal).ok()

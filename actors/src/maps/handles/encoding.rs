@@ -6,7 +6,7 @@ use memberlist_protocol::wire::schema::{Scalar, Shape};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::maps::replicator::Replica;
+use crate::maps::local_map::LocalMap;
 use crate::metrics::DropReason;
 use crate::public_types::{SendError, readable};
 use crate::runtime::{LogLine, Subject, log};
@@ -53,18 +53,18 @@ fn is_nested_too_deeply<T: Shareable>(bytes: &[u8]) -> bool {
 }
 
 /// Decodes a key or a value. A failure is counted and logged.
-pub(super) fn decode<T: DeserializeOwned>(replica: &Replica, bytes: &[u8]) -> Option<T> {
+pub(super) fn decode<T: DeserializeOwned>(local_map: &LocalMap, bytes: &[u8]) -> Option<T> {
     if let Ok(decoded) = native::decode_payload(bytes) {
         return Some(decoded);
     }
 
-    let core = &replica.node().core;
+    let core = &local_map.node().core;
     core.counters.count_drop(DropReason::Undecodable);
     log!(
         core,
         LogLine::Undecodable,
         warn,
-        name = &*replica.name,
+        name = &*local_map.name,
         read = std::any::type_name::<T>(),
         why = readable::why_not::<T>(bytes),
         "cannot decode an entry of a shared value"
@@ -109,17 +109,17 @@ pub(crate) fn names_unordered_collection<K>() -> bool {
 
 /// Logs a warning if decoding and re-encoding `key` produces different bytes. Keys are compared by their
 /// encoding, so a lookup could fail to find such a key.
-pub(super) fn warn_if_unordered<K: Shareable>(replica: &Replica, key: &[u8]) {
+pub(super) fn warn_if_unordered<K: Shareable>(local_map: &LocalMap, key: &[u8]) {
     let is_unstable = (0..ROUND_TRIPS).any(|_| changes_in_round_trip::<K>(key));
     if !is_unstable {
         return;
     }
 
-    let name = &*replica.name;
+    let name = &*local_map.name;
     let key_type = std::any::type_name::<K>();
-    let line = LogLine::MapKeys.of(Subject::Map(replica.name.clone(), None));
+    let line = LogLine::MapKeys.of(Subject::Map(local_map.name.clone(), None));
     log!(
-        replica.node().core,
+        local_map.node().core,
         line,
         warn,
         name,

@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::encoding::{self, Shareable, decode, encode, encode_readable};
 use super::replication::replication_methods;
 use super::watch::MapEvents;
-use crate::maps::replicator::Replica;
+use crate::maps::local_map::LocalMap;
 use crate::public_types::ShareError;
 
 /// An eventually consistent map that is replicated to every node that opens it. Open it with
@@ -44,7 +44,7 @@ use crate::public_types::ShareError;
 /// - The new replicas have not opened the value.
 /// - The memory limits of the new replicas are too low for the value.
 pub struct SharedMap<K, V> {
-    pub(crate) replica: Arc<Replica>,
+    pub(crate) local_map: Arc<LocalMap>,
     checks: Checks,
     types: PhantomData<fn() -> (K, V)>,
 }
@@ -58,20 +58,20 @@ struct Checks {
 }
 
 impl<K, V> SharedMap<K, V> {
-    pub(crate) fn new(replica: Arc<Replica>) -> Self {
+    pub(crate) fn new(local_map: Arc<LocalMap>) -> Self {
         // A map's schema describes the keys as its message, and the values as its result.
-        let key_shape = &replica.types.message;
-        let value_shape = &replica.types.result;
+        let key_shape = &local_map.types.message;
+        let value_shape = &local_map.types.result;
         let checks = Checks {
             is_key_recursive: encoding::may_be_recursive(key_shape),
             is_value_recursive: encoding::may_be_recursive(value_shape),
             may_key_be_unordered: encoding::may_be_unordered(key_shape),
         };
-        Self { replica, checks, types: PhantomData }
+        Self { local_map, checks, types: PhantomData }
     }
 
-    pub(crate) fn replica(&self) -> &Arc<Replica> {
-        &self.replica
+    pub(crate) fn local_map(&self) -> &Arc<LocalMap> {
+        &self.local_map
     }
 }
 
@@ -83,14 +83,14 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     /// entry, but `len` and `contains_key` include it.
     pub fn get<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> Option<V> {
         let key = encode(key).ok()?;
-        let write = self.replica.read(|map| map.get(&key))?;
-        decode(&self.replica, write.value()?)
+        let write = self.local_map.read(|map| map.get(&key))?;
+        decode(&self.local_map, write.value()?)
     }
 
     /// Returns whether the map contains a value for the key.
     pub fn contains_key<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> bool {
         let Ok(key) = encode(key) else { return false };
-        let write = self.replica.read(|map| map.get(&key));
+        let write = self.local_map.read(|map| map.get(&key));
         write.is_some_and(|write| write.value().is_some())
     }
 
@@ -105,7 +105,7 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     /// - [`ShareError::Closed`] after [`close`](Self::close).
     pub fn insert(&self, key: K, value: V) -> Result<(), ShareError> {
         let (key, value) = self.encode_entry(&key, &value)?;
-        self.replica.write(&key, |_| Some(value))
+        self.local_map.write(&key, |_| Some(value))
     }
 
     /// Gives a key a default value, unless the key has a value or a tombstone.
@@ -123,14 +123,14 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     #[doc(alias = "or_insert", alias = "insert_if_absent")]
     pub fn insert_default(&self, key: K, value: V) -> Result<(), ShareError> {
         let (key, value) = self.encode_entry(&key, &value)?;
-        self.replica.write_default(&key, &value)
+        self.local_map.write_default(&key, &value)
     }
 
     fn encode_entry(&self, key: &K, value: &V) -> Result<(Vec<u8>, Vec<u8>), ShareError> {
         let key = encode_readable(key, self.checks.is_key_recursive)?;
         let value = encode_readable(value, self.checks.is_value_recursive)?;
-        if self.checks.may_key_be_unordered && self.replica.should_check_key() {
-            encoding::warn_if_unordered::<K>(&self.replica, &key);
+        if self.checks.may_key_be_unordered && self.local_map.should_check_key() {
+            encoding::warn_if_unordered::<K>(&self.local_map, &key);
         }
         Ok((key, value))
     }
@@ -140,7 +140,7 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     /// # Errors
     /// The same errors as [`insert`](Self::insert). Existing keys can be removed even if the map is full.
     pub fn remove<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> Result<(), ShareError> {
-        self.replica.write(&encode(key)?, |_| None)
+        self.local_map.write(&encode(key)?, |_| None)
     }
 
     /// Removes all keys that are currently in the local copy, and replicates the removals to the other nodes.
@@ -151,25 +151,25 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     /// # Errors
     /// Returns the same errors as [`remove`](Self::remove).
     pub fn clear(&self) -> Result<(), ShareError> {
-        self.replica.clear()
+        self.local_map.clear()
     }
 
     /// Returns all entries. Their order is unspecified, but the same on all nodes.
     ///
     /// A map of more than 1 MiB is read in several steps, so the result may include only some concurrent changes.
     pub fn to_vec(&self) -> Vec<(K, V)> {
-        self.replica.entries().iter().filter_map(|write| self.decode_entry(write)).collect()
+        self.local_map.entries().iter().filter_map(|write| self.decode_entry(write)).collect()
     }
 
     fn decode_entry(&self, write: &Write) -> Option<(K, V)> {
-        let key = decode(&self.replica, write.key())?;
-        let value = decode(&self.replica, write.value()?)?;
+        let key = decode(&self.local_map, write.key())?;
+        let value = decode(&self.local_map, write.value()?)?;
         Some((key, value))
     }
 
     /// Returns the number of entries.
     pub fn len(&self) -> usize {
-        self.replica.read(LwwMap::len)
+        self.local_map.read(LwwMap::len)
     }
 
     /// Returns whether there are no entries.
@@ -183,7 +183,7 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     /// [`watch`](Self::watch).
     #[doc(alias = "subscribe")]
     pub fn events(&self) -> MapEvents<K> {
-        MapEvents::new(self.replica.clone())
+        MapEvents::new(self.local_map.clone())
     }
 }
 
@@ -191,6 +191,6 @@ replication_methods!(SharedMap<K, V>);
 
 impl<K, V> Clone for SharedMap<K, V> {
     fn clone(&self) -> Self {
-        Self { replica: self.replica.clone(), checks: self.checks, types: PhantomData }
+        Self { local_map: self.local_map.clone(), checks: self.checks, types: PhantomData }
     }
 }

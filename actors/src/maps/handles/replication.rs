@@ -1,13 +1,13 @@
 //! The methods that maps, sets, cells and counters have in common.
 
 /// Implements the methods that all replicated data types have in common, such as `flush` and `close`. The
-/// handle type passed to this macro must have a `replica` method.
+/// handle type passed to this macro must have a `local_map` method.
 macro_rules! replication_methods {
     ($handle:ident $(<$($element:ident),+>)?) => {
         impl$(<$($element),+>)? $handle$(<$($element),+>)? {
             /// Returns whether the local copy has completed its initial sync.
             pub fn sync_state(&self) -> $crate::SyncState {
-                self.replica().sync_state()
+                self.local_map().sync_state()
             }
 
             /// Waits until [`sync_state`](Self::sync_state) is no longer `Unsynced`. There is no timeout.
@@ -15,7 +15,7 @@ macro_rules! replication_methods {
             /// # Errors
             /// Returns [`Stopped`](crate::Stopped) if the node stops or the value is closed first.
             pub async fn synced(&self) -> Result<(), $crate::Stopped> {
-                self.replica().synced().await
+                self.local_map().synced().await
             }
 
             /// Waits until this node's earlier writes have reached every reachable *holder* (another node
@@ -46,7 +46,7 @@ macro_rules! replication_methods {
             /// ```
             #[doc(alias = "read_your_writes")]
             pub async fn flush(&self, within: std::time::Duration) -> $crate::FlushReport {
-                self.replica().flush(within).await
+                self.local_map().flush(within).await
             }
 
             /// Closes the shared value on this node. The local copy is first flushed and handed off to other
@@ -60,7 +60,7 @@ macro_rules! replication_methods {
             /// [`ShareError::Closed`](crate::ShareError::Closed). Dropping the handles does not close a
             /// value.
             pub async fn close(&self, within: std::time::Duration) -> $crate::FlushReport {
-                self.replica().close(within).await
+                self.local_map().close(within).await
             }
 
             /// Returns a watcher that reports future changes to this shared value, regardless of which node
@@ -69,7 +69,7 @@ macro_rules! replication_methods {
             /// Create the [`Watcher`](crate::Watcher) once, outside of any loop. A new watcher misses the changes that
             /// were made before it.
             pub fn watch(&self) -> $crate::Watcher {
-                $crate::Watcher::new(self.replica())
+                $crate::Watcher::new(self.local_map())
             }
         }
 
@@ -77,15 +77,15 @@ macro_rules! replication_methods {
         /// [synced](crate::SyncState::is_synced).
         impl$(<$($element),+>)? From<&$handle$(<$($element),+>)?> for $crate::ReadinessCheck {
             fn from(handle: &$handle$(<$($element),+>)?) -> Self {
-                let replica = std::sync::Arc::clone(handle.replica());
-                let description = format!("the shared value {:?}", &*replica.name);
-                Self::new(description, move || replica.sync_state().is_synced())
+                let local_map = std::sync::Arc::clone(handle.local_map());
+                let description = format!("the shared value {:?}", &*local_map.name);
+                Self::new(description, move || local_map.sync_state().is_synced())
             }
         }
 
         impl$(<$($element),+>)? std::fmt::Debug for $handle$(<$($element),+>)? {
             fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                let name: &str = &self.replica().name;
+                let name: &str = &self.local_map().name;
                 f.debug_tuple(stringify!($handle)).field(&name).finish()
             }
         }

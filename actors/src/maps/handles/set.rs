@@ -8,7 +8,7 @@ use super::encoding::Shareable;
 use super::map::SharedMap;
 use super::replication::replication_methods;
 use super::watch::MapEvents;
-use crate::maps::replicator::Replica;
+use crate::maps::local_map::LocalMap;
 use crate::public_types::ShareError;
 
 /// A replicated set. Open it with [`Cluster::shared_set_with`](crate::Cluster::shared_set_with).
@@ -71,8 +71,8 @@ impl<T: Shareable> SharedSet<T> {
 }
 
 impl<T> SharedSet<T> {
-    fn replica(&self) -> &Arc<Replica> {
-        self.map.replica()
+    fn local_map(&self) -> &Arc<LocalMap> {
+        self.map.local_map()
     }
 }
 

@@ -9,7 +9,7 @@ use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 
 use super::encoding::{Shareable, decode};
-use crate::maps::replicator::{Replica, Status};
+use crate::maps::local_map::{LocalMap, Status};
 use crate::metrics::DropReason;
 use crate::public_types::{MapEvent, Stopped};
 use crate::runtime::Follower;
@@ -36,11 +36,11 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    pub(super) fn new(replica: &Replica) -> Self {
+    pub(super) fn new(local_map: &LocalMap) -> Self {
         Self {
-            changed: replica.watch(),
-            status: replica.status.follow(),
-            closing: replica.node().core.closing.follow(),
+            changed: local_map.watch(),
+            status: local_map.status.follow(),
+            closing: local_map.node().core.closing.follow(),
         }
     }
 
@@ -74,7 +74,7 @@ impl fmt::Debug for Watcher {
 /// Events describe the local copy, so several writes to a key on another node may arrive as one event. Up to
 /// 1,024 events are buffered. Beyond that, the oldest events are replaced by [`MapEvent::Lagged`].
 pub struct MapEvents<K> {
-    replica: Arc<Replica>,
+    local_map: Arc<LocalMap>,
     events: Receiver<MapEvent<Key>>,
     closing: Follower<bool>,
     /// Whether the metrics count missed events as a loss.
@@ -83,11 +83,11 @@ pub struct MapEvents<K> {
 }
 
 impl<K: Shareable> MapEvents<K> {
-    pub(super) fn new(replica: Arc<Replica>) -> Self {
+    pub(super) fn new(local_map: Arc<LocalMap>) -> Self {
         Self {
-            events: replica.subscribe(),
-            closing: replica.node().core.closing.follow(),
-            replica,
+            events: local_map.subscribe(),
+            closing: local_map.node().core.closing.follow(),
+            local_map,
             counts_lag: true,
             key: PhantomData,
         }
@@ -104,9 +104,9 @@ impl<K: Shareable> MapEvents<K> {
 
             // An event whose key cannot be decoded is skipped.
             let event = match received {
-                Ok(MapEvent::Written(key)) => decode(&self.replica, &key).map(MapEvent::Written),
-                Ok(MapEvent::Removed(key)) => decode(&self.replica, &key).map(MapEvent::Removed),
-                Ok(MapEvent::Expired(key)) => decode(&self.replica, &key).map(MapEvent::Expired),
+                Ok(MapEvent::Written(key)) => decode(&self.local_map, &key).map(MapEvent::Written),
+                Ok(MapEvent::Removed(key)) => decode(&self.local_map, &key).map(MapEvent::Removed),
+                Ok(MapEvent::Expired(key)) => decode(&self.local_map, &key).map(MapEvent::Expired),
                 Ok(MapEvent::Lagged { missed }) | Err(RecvError::Lagged(missed)) => {
                     self.count_missed_events(missed);
                     Some(MapEvent::Lagged { missed })
@@ -121,7 +121,7 @@ impl<K: Shareable> MapEvents<K> {
 
     fn count_missed_events(&self, missed: u64) {
         if self.counts_lag {
-            let counters = &self.replica.node().core.counters;
+            let counters = &self.local_map.node().core.counters;
             counters.count_drops(DropReason::SubscriberLagged, missed as usize);
         }
     }
@@ -129,7 +129,7 @@ impl<K: Shareable> MapEvents<K> {
 
 impl<K> fmt::Debug for MapEvents<K> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name: &str = &self.replica.name;
+        let name: &str = &self.local_map.name;
         f.debug_tuple("MapEvents").field(&name).finish()
     }
 }

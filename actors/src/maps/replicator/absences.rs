@@ -11,7 +11,7 @@
 use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::membership::{MemberState, Name, View};
 
-use super::holders::Holders;
+use crate::maps::holders::Holders;
 
 /// Maximum number of holders that are tracked for one map. Only the earliest absence matters, so further
 /// holders are ignored.

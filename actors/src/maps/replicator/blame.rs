@@ -15,13 +15,13 @@ use memberlist_protocol::internal::lock;
 use memberlist_protocol::membership::NodeId;
 use rand::seq::IteratorRandom;
 
-use super::budget::Writer;
 use super::clocks::ClockSkew;
 use super::fill::Fill;
-use super::holders::MAX_DIRECT_HOLDERS;
 use super::pull::GREETING_TIMEOUT;
 use super::replication::Replication;
-use super::wire::{GetLimits, Limits};
+use crate::maps::holders::MAX_DIRECT_HOLDERS;
+use crate::maps::local_map::budget::Writer;
+use crate::maps::wire::{GetLimits, Limits};
 use crate::public_types::{MissingReason, SyncState};
 use crate::runtime::{LogLine, join_all, log, logs};
 
@@ -63,9 +63,9 @@ struct Votes {
 impl Replication {
     pub(super) fn limits(&self) -> Limits {
         Limits {
-            max_bytes: self.replica.limit(Writer::Peer) as u64,
+            max_bytes: self.local_map.limit(Writer::Peer) as u64,
             max_message: self.node.shared.max_message() as u64,
-            clock: self.replica.now(),
+            clock: self.local_map.now(),
         }
     }
 
@@ -91,11 +91,11 @@ impl Replication {
         if !was_synced {
             return;
         }
-        self.replica.set_sync_state(SyncState::Unsynced);
+        self.local_map.set_sync_state(SyncState::Unsynced);
         // Only a new search for holders can make the copy synced again.
         self.search.borrow_mut().job.reset_backoff();
 
-        let name = &*self.replica.name;
+        let name = &*self.local_map.name;
         let peer = logs::node(from);
         let line = LogLine::MapUnsynced.of(self.subject());
         log!(

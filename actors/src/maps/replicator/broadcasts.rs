@@ -17,9 +17,9 @@ use futures_util::FutureExt;
 use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::sync::lww_map::Write;
 
-use super::job::Turn;
-use super::legacy::{Changes, MapChanges};
 use super::replication::Replication;
+use crate::maps::job::Turn;
+use crate::maps::legacy::{Changes, MapChanges};
 use crate::messaging::context::MessagingNode;
 use crate::messaging::own_broadcasts::{Broadcast, BroadcastSent};
 use crate::metrics::DropReason;
@@ -39,7 +39,7 @@ const MAP_CHANGES_OVERHEAD: usize = 12;
 
 #[derive(Default)]
 pub(super) struct Broadcasts {
-    /// The maps that have writes to broadcast, keyed by `Replica::map_id`.
+    /// The maps that have writes to broadcast, keyed by `LocalMap::map_id`.
     queued_maps: SortedMap<u64, Weak<Replication>>,
     /// The broadcasts of the last round, whose outcomes are checked before the next round.
     last_round: Vec<SentBroadcast>,
@@ -64,7 +64,7 @@ impl Broadcasts {
         // A member without wire version 4 runs version 0.1.2.
         let needs_broadcasts = map.holders.borrow().are_many() || !map.node.shared.all_have_version_4();
         if needs_broadcasts {
-            self.queued_maps.insert(map.replica.map_id, Rc::downgrade(map));
+            self.queued_maps.insert(map.local_map.map_id, Rc::downgrade(map));
         } else {
             map.broadcast_position.set(log_end);
         }
@@ -104,7 +104,7 @@ impl Broadcasts {
     }
 
     pub(super) fn is_queued(&self, map: &Replication) -> bool {
-        self.queued_maps.contains_key(&map.replica.map_id)
+        self.queued_maps.contains_key(&map.local_map.map_id)
     }
 
     /// Sends one round of broadcasts, and returns the number of bytes sent.
@@ -156,8 +156,8 @@ impl Broadcasts {
             let (writes, is_map_done) = take_writes(&map, free_bytes);
             if !writes.is_empty() {
                 let write_bytes: usize = writes.iter().map(Write::size).sum();
-                used_bytes += MAP_CHANGES_OVERHEAD + map.replica.name.len() + write_bytes;
-                changes.push(MapChanges { name: map.name(), fingerprint: map.replica.fingerprint, writes });
+                used_bytes += MAP_CHANGES_OVERHEAD + map.local_map.name.len() + write_bytes;
+                changes.push(MapChanges { name: map.name(), fingerprint: map.local_map.fingerprint, writes });
                 maps.push(Rc::downgrade(&map));
             }
 
@@ -172,7 +172,7 @@ impl Broadcasts {
 
 /// Takes the next writes to broadcast from the write log of `map`. Also returns whether these are the last writes.
 fn take_writes(map: &Replication, max_bytes: usize) -> (Vec<Write>, bool) {
-    let contents = map.replica.contents();
+    let contents = map.local_map.contents();
     let start = map.broadcast_position.get();
     // Writes that have left the log can no longer be broadcast, so each holder must be contacted directly.
     if start < contents.log.start() {
@@ -185,7 +185,7 @@ fn take_writes(map: &Replication, max_bytes: usize) -> (Vec<Write>, bool) {
     map.broadcast_position.set(if is_done { contents.log.end() } else { end });
 
     // The next turn trims the broadcast writes from the log.
-    map.replica.schedule();
+    map.local_map.schedule();
     (writes, is_done)
 }
 
@@ -210,6 +210,6 @@ fn round_interval(node: &MessagingNode, sent_bytes: usize) -> Duration {
 fn send_directly(maps: &[Weak<Replication>]) {
     for map in maps.iter().filter_map(Weak::upgrade) {
         map.send_directly_before.set(map.broadcast_position.get());
-        map.replica.schedule();
+        map.local_map.schedule();
     }
 }

@@ -16,10 +16,10 @@ use std::time::{Duration, Instant};
 
 use memberlist_protocol::membership::NodeId;
 
-use super::job::Turn;
-use super::replica::{MAX_CLOCK_SKEW, MIN_CLOCK_TOLERANCE, Replica};
 use super::replication::Replication;
-use super::wire::Profile;
+use crate::maps::job::Turn;
+use crate::maps::local_map::{LocalMap, MAX_CLOCK_SKEW, MIN_CLOCK_TOLERANCE};
+use crate::maps::wire::Profile;
 use crate::runtime::{LogLine, log, logs, now};
 
 const MICROS_PER_SECOND: i128 = 1_000_000;
@@ -36,8 +36,8 @@ pub(super) struct ClockReading {
 }
 
 impl ClockReading {
-    pub(super) fn of(replica: &Replica) -> Self {
-        Self { wall: replica.now(), monotonic: now() }
+    pub(super) fn of(local_map: &LocalMap) -> Self {
+        Self { wall: local_map.now(), monotonic: now() }
     }
 
     /// Returns by how many microseconds the wall clock was set forward since the `earlier` reading.
@@ -81,7 +81,7 @@ impl Replication {
             turn.wake_at(turn.now + STEP_CHECK_INTERVAL);
         }
 
-        let clock = ClockReading { wall: self.replica.now(), monotonic: turn.now };
+        let clock = ClockReading { wall: self.local_map.now(), monotonic: turn.now };
         let step = clock.step_since(self.clock_at_last_turn.replace(clock));
         if step.abs() <= i128::from(MIN_CLOCK_TOLERANCE) {
             return;
@@ -104,7 +104,7 @@ impl Replication {
     /// If the clocks agree closely, stores the local reading. That reading later shows whether this node's clock was
     /// set, which is called a *step*.
     pub(super) fn compare_clocks(&self, from: &NodeId, peer: &Profile, sent_at: u64) -> Option<ClockSkew> {
-        let local = ClockReading::of(&self.replica);
+        let local = ClockReading::of(&self.local_map);
         // The peer read its clock between the request and the response, so any time in that range is no offset.
         let time_after_response = peer.clock.saturating_sub(local.wall);
         let time_before_request = sent_at.saturating_sub(peer.clock);
@@ -130,13 +130,13 @@ impl Replication {
 
     /// Returns by how many microseconds the clocks may differ: the shorter TTL of the two copies, within limits.
     fn clock_tolerance(&self, peer: &Profile) -> i128 {
-        let local_ttl = self.replica.ttl().unwrap_or(u64::MAX);
+        let local_ttl = self.local_map.ttl().unwrap_or(u64::MAX);
         let peer_ttl = peer.ttl.unwrap_or(u64::MAX);
         i128::from(local_ttl.min(peer_ttl).clamp(MIN_CLOCK_TOLERANCE, MAX_CLOCK_SKEW))
     }
 
     fn log_skew(&self, from: &NodeId, peer_offset: i128) {
-        let name = &*self.replica.name;
+        let name = &*self.local_map.name;
         let peer = logs::node(from);
         let seconds_ahead = peer_offset / MICROS_PER_SECOND;
         let line = LogLine::MapClock.of(self.subject_with(from));

@@ -20,10 +20,10 @@ use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::sync::lww_map::Write;
 use memberlist_protocol::sync::lww_map::eviction::Cutoffs;
 
-use super::holders::Holder;
 use super::replication::Replication;
 use super::transfer::PullError;
-use super::wire::{Capacity, Compare, Compared, LookUp};
+use crate::maps::holders::Holder;
+use crate::maps::wire::{Capacity, Compare, Compared, LookUp};
 use crate::public_types::MissingReason;
 use crate::runtime::{LogLine, log};
 
@@ -42,8 +42,8 @@ struct LookupCandidate {
 
 impl Replication {
     fn capacity(&self) -> Capacity {
-        let cutoffs = self.replica.update(|contents, _| contents.map.cutoffs());
-        Capacity { budget: self.replica.budget() as u64, cutoffs }
+        let cutoffs = self.local_map.update(|contents, _| contents.map.cutoffs());
+        Capacity { budget: self.local_map.budget() as u64, cutoffs }
     }
 
     /// Asks a peer for the checksum of the writes from `since` onwards that both copies keep. Returns `None` if
@@ -54,7 +54,7 @@ impl Replication {
         since: u64,
     ) -> Result<Option<Compared>, PullError> {
         let can_ask = self.holder(from).is_some_and(|holder| holder.has_version_5);
-        if self.replica.options.eviction.is_none() || !can_ask {
+        if self.local_map.options.eviction.is_none() || !can_ask {
             return Ok(None);
         }
 
@@ -69,7 +69,7 @@ impl Replication {
 
     /// Responds to a peer's comparison. Returns `None` if this copy does not evict.
     pub(super) fn respond_to_compare(&self, request: &Compare) -> Option<Compared> {
-        let is_evicting = self.replica.options.eviction.is_some();
+        let is_evicting = self.local_map.options.eviction.is_some();
         if !is_evicting {
             return None;
         }
@@ -77,7 +77,7 @@ impl Replication {
 
         let capacity = self.capacity();
         let cutoffs = capacity.cutoffs.max(request.capacity.cutoffs);
-        let checksum = self.replica.contents().map.checksum_within(request.since, cutoffs);
+        let checksum = self.local_map.contents().map.checksum_within(request.since, cutoffs);
         Some(Compared { capacity, cutoffs, checksum })
     }
 
@@ -85,7 +85,7 @@ impl Replication {
         if let Some(mut holder) = self.holder(from) {
             holder.budget = Some(capacity.budget);
         }
-        self.replica.schedule();
+        self.local_map.schedule();
     }
 
     /// Fails if this copy is not synced yet, and is too small for the protected entries of a synced peer. A
@@ -94,7 +94,7 @@ impl Replication {
     /// `peer` is `None` if the peer has not reported its capacity.
     pub(super) fn check_capacity(&self, peer: Option<Capacity>) -> Result<(), PullError> {
         let local = self.capacity();
-        let (evicted, kept) = self.replica.peek(|map| (map.evicted().protected, map.len() as u64));
+        let (evicted, kept) = self.local_map.peek(|map| (map.evicted().protected, map.len() as u64));
         let is_too_small = match peer {
             Some(peer) => {
                 let keeps_less = local.cutoffs.protected > peer.cutoffs.protected;
@@ -113,37 +113,37 @@ impl Replication {
 
     /// Returns whether the holder has a synced copy with a larger budget than this copy.
     fn has_larger_copy(&self, holder: &Holder) -> bool {
-        let local_budget = self.replica.budget() as u64;
+        let local_budget = self.local_map.budget() as u64;
         holder.is_synced == Some(true) && holder.budget.is_some_and(|budget| budget > local_budget)
     }
 
     /// Tells the map's handles whether a lookup can find anything, and logs the loss of protected entries.
     pub(super) fn report_evictions(&self) {
-        if self.replica.options.eviction.is_none() {
+        if self.local_map.options.eviction.is_none() {
             return;
         }
 
         let holders = self.holders.borrow();
         let has_larger_holder = holders.reachable().any(|(_, holder)| self.has_larger_copy(holder));
-        self.replica.has_larger_holder.store(has_larger_holder, Relaxed);
+        self.local_map.has_larger_holder.store(has_larger_holder, Relaxed);
 
         // If this copy was filled from a copy that had evicted entries, other holders may still have those entries.
         let has_unread_holder = self.has_evicting_source.get()
             && holders.reachable().any(|(_, holder)| holder.is_unread_source());
-        self.replica.has_unread_holder.store(has_unread_holder, Relaxed);
+        self.local_map.has_unread_holder.store(has_unread_holder, Relaxed);
 
         self.log_new_evictions();
     }
 
     /// Logs the protected entries that were evicted since the last call.
     fn log_new_evictions(&self) {
-        let total = self.replica.contents().map.evicted().protected;
-        let old_total = std::mem::replace(&mut lock(&self.replica.health).evictions_in_use, total);
+        let total = self.local_map.contents().map.evicted().protected;
+        let old_total = std::mem::replace(&mut lock(&self.local_map.health).evictions_in_use, total);
         let evicted = total.saturating_sub(old_total);
 
         if evicted > 0 {
-            let name = &*self.replica.name;
-            let budget = self.replica.budget();
+            let name = &*self.local_map.name;
+            let budget = self.local_map.budget();
             let line = LogLine::MapEvicted.of(self.subject());
             log!(
                 self.node.core,

@@ -9,7 +9,7 @@ use std::time::Instant;
 use tokio::sync::Mutex;
 
 use super::absences::Absences;
-use super::job::Job;
+use crate::maps::job::Job;
 use crate::runtime::now;
 use crate::runtime::store::{Base, MapStore};
 

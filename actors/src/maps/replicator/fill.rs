@@ -20,9 +20,9 @@ use std::time::Duration;
 use memberlist_protocol::membership::NodeId;
 use tokio::time::timeout_at;
 
-use super::holders::Holder;
 use super::replication::Replication;
-use super::wire::Profile;
+use crate::maps::holders::Holder;
+use crate::maps::wire::Profile;
 use crate::public_types::SyncState;
 use crate::runtime::{after, now};
 
@@ -60,7 +60,7 @@ impl Replication {
     /// Returns false if a synced holder may have writes from before `cutoff` that this copy would keep.
     /// Otherwise one holder with a short TTL would pass its cutoff on to all later holders.
     fn is_lowest_cutoff(&self, cutoff: u64) -> bool {
-        let local_cutoff = self.replica.update(|contents, _| contents.map.expired_before());
+        let local_cutoff = self.local_map.update(|contents, _| contents.map.expired_before());
         if cutoff <= local_cutoff {
             return true;
         }
@@ -78,7 +78,7 @@ impl Replication {
     /// Records and returns the expiry cutoff of a synced peer whose clock agrees with this node's clock. An unfilled
     /// copy also lowers its own cutoff to the peer's, unless it has [made room](Self::make_room).
     pub(super) fn record_peer_cutoff(&self, from: &NodeId, peer: &Profile) -> u64 {
-        let cutoff = self.replica.update(|contents, now| {
+        let cutoff = self.local_map.update(|contents, now| {
             // The peer's clock may be slightly ahead, which must not shorten the life of entries here.
             let cutoff_age = peer.clock.saturating_sub(peer.expired_before);
             let cutoff_on_local_clock = now.saturating_sub(cutoff_age);
@@ -103,11 +103,11 @@ impl Replication {
             Fill::Incomplete => self.fill.set(Fill::Since(cutoff)),
             Fill::Since(old_cutoff) => self.fill.set(Fill::Since(old_cutoff.min(cutoff))),
             // This copy started empty, and has now met an older copy.
-            Fill::Complete if self.replica.sync_state().is_synced() => {
+            Fill::Complete if self.local_map.sync_state().is_synced() => {
                 if self.is_lowest_cutoff(cutoff) {
                     self.inherit_cutoff(cutoff);
                 }
-                self.replica.set_sync_state(SyncState::Synced);
+                self.local_map.set_sync_state(SyncState::Synced);
             }
             // `become_synced` is still notifying the peers, and sets the sync state afterwards.
             Fill::Complete => {}
@@ -123,21 +123,21 @@ impl Replication {
     /// Raises this copy's expiry cutoff to `cutoff`. This keeps entries that have expired on all other holders from
     /// coming back after the TTL was raised.
     fn inherit_cutoff(&self, cutoff: u64) {
-        self.replica.update(|contents, _| {
+        self.local_map.update(|contents, _| {
             // A new revision makes the map's file store the higher cutoff.
             if cutoff > contents.map.expired_before() {
                 contents.revision += 1;
             }
-            self.replica.with_accounting(contents, |contents| contents.expire(cutoff));
+            self.local_map.with_accounting(contents, |contents| contents.expire(cutoff));
         });
     }
 
     /// Drops the entries that some holder has let expire early, after this copy had no room for a peer's entries. A
     /// filled copy leaves that to the application.
     pub(super) fn make_room(&self) {
-        if self.replica.options.expires_early && !self.is_filled() {
+        if self.local_map.options.expires_early && !self.is_filled() {
             self.has_made_room.set(true);
-            self.inherit_cutoff(self.replica.highest_cutoff.load(Relaxed));
+            self.inherit_cutoff(self.local_map.highest_cutoff.load(Relaxed));
         }
     }
 
@@ -152,7 +152,7 @@ impl Replication {
         for holder in self.holders.borrow_mut().all.values_mut() {
             holder.pull_job.reset_backoff();
         }
-        self.replica.schedule();
+        self.local_map.schedule();
 
         let deadline = after(NOTICE_TIMEOUT);
         while self.has_pending_sync_notices() {
@@ -163,7 +163,7 @@ impl Replication {
 
         // The copy may have lost its sync during the wait, by refusing a holder's writes.
         if self.is_filled() {
-            self.replica.set_sync_state(state);
+            self.local_map.set_sync_state(state);
         }
     }
 

@@ -15,9 +15,9 @@ use memberlist_protocol::membership::NodeId;
 use tokio::sync::oneshot;
 use tokio::time::{sleep_until, timeout_at};
 
-use super::holders::{Holder, Presence, STALL_TIMEOUT};
 use super::replication::Replication;
-use super::wire::Receipt;
+use crate::maps::holders::{Holder, Presence, STALL_TIMEOUT};
+use crate::maps::wire::Receipt;
 use crate::metrics::DropReason;
 use crate::public_types::{FlushReport, MissingReason};
 use crate::runtime::{LogLine, after, log, logs, now};
@@ -115,7 +115,7 @@ impl Replication {
         if !is_confirmed || self.file.get().is_some() {
             // Wait for at least one turn, so that failed requests can be retried before their failure is
             // reported.
-            self.replica.schedule();
+            self.local_map.schedule();
             self.flush_began.notify_waiters();
             loop {
                 let has_timed_out = timeout_at(deadline.into(), self.until_settled(target)).await.is_err();
@@ -130,14 +130,14 @@ impl Replication {
     }
 
     fn current_flush_target(&self) -> FlushTarget {
-        let contents = self.replica.contents();
+        let contents = self.local_map.contents();
         FlushTarget { position: contents.log.end(), revision: contents.revision }
     }
 
     /// Classifies each holder at the end of a flush that began at `start`, and records which holders have kept the
     /// flush waiting. A holder is *stalled* once it has left writes unconfirmed for [`STALL_TIMEOUT`].
     fn build_flush_report(&self, target: FlushTarget, start: Instant) -> FlushReport {
-        let mut report = FlushReport::empty(self.replica.sync_state());
+        let mut report = FlushReport::empty(self.local_map.sync_state());
         for (id, holder) in self.holders.borrow_mut().all.iter_mut() {
             // A holder can confirm a position even though it has discarded some of the writes as expired.
             let has_dropped_writes = holder.dropped_expired_at.is_some_and(|time| time >= start);
@@ -191,7 +191,7 @@ impl Replication {
 
         // A suspect needs no warning here, because the failure detector reports it.
         if holder.is_stalled() && !holder.is_suspect {
-            let name = &*self.replica.name;
+            let name = &*self.local_map.name;
             let peer = logs::node(id);
             let line = LogLine::MapNotTaken.of(self.subject_with(id));
             log!(
@@ -209,12 +209,12 @@ impl Replication {
         // The whole handoff counts as a flush, so that its pushes and saves are not delayed for batching.
         let flushing = self.flushes.clone();
         self.flush_began.notify_waiters();
-        let description = format!("the handoff of the shared value {:?}", &*self.replica.name);
+        let description = format!("the handoff of the shared value {:?}", &*self.local_map.name);
         let _wait = self.node.core.waits.begin(description);
         self.retry_now();
 
         // Tombstones count as writes, and are handed off too. Only entries count as lost below.
-        let has_writes = self.replica.peek(|map| map.size() > 0);
+        let has_writes = self.local_map.peek(|map| map.size() > 0);
         let mut has_successor = false;
         if has_writes {
             has_successor = timeout_at(deadline.into(), self.find_successor(reason)).await.unwrap_or(false);
@@ -228,7 +228,7 @@ impl Replication {
         drop(flushing);
 
         let is_saved = self.file.get().is_some() && report.save_error.is_none();
-        let entries = self.replica.peek(|map| map.len());
+        let entries = self.local_map.peek(|map| map.len());
         let is_lost = entries > 0 && !has_successor && !is_saved;
         if is_lost && reason == HandoffReason::Leave {
             self.report_lost_map(entries);
@@ -248,7 +248,7 @@ impl Replication {
         if let Some(file) = self.file.get() {
             file.reset_save_backoff();
         }
-        self.replica.schedule();
+        self.local_map.schedule();
     }
 
     fn report_lost_map(&self, entries: usize) {
@@ -258,7 +258,7 @@ impl Replication {
             return;
         }
 
-        let name = &*self.replica.name;
+        let name = &*self.local_map.name;
         let line = LogLine::NotHandedOver.of(self.subject());
         log!(self.node.core, line, warn, name, entries, "no member confirmed the handoff of a shared value");
     }
@@ -305,7 +305,7 @@ impl Replication {
                     next_search = self.search_for_new_holders();
                 }
                 // If the map contains only tombstones, do not wait for another member to open it.
-                if !self.has_unasked_members() && self.replica.peek(|map| map.is_empty()) {
+                if !self.has_unasked_members() && self.local_map.peek(|map| map.is_empty()) {
                     return false;
                 }
             }

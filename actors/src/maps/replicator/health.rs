@@ -5,9 +5,9 @@ use std::time::Duration;
 use memberlist_protocol::internal::lock;
 use memberlist_protocol::membership::{Name, NodeId};
 
-use super::job::Turn;
 use super::replication::Replication;
-use super::writes::Merged;
+use crate::maps::job::Turn;
+use crate::maps::local_map::writes::Merged;
 use crate::metrics::DropReason;
 use crate::public_types::MissingReason;
 use crate::runtime::{LogLine, Subject, log, logs};
@@ -23,7 +23,7 @@ impl Replication {
         let differing = self.differing_holders(turn);
         let without_ttl = self.nodes_without_ttl();
 
-        let mut health = lock(&self.replica.health);
+        let mut health = lock(&self.local_map.health);
         let has_new_difference = differing.iter().any(|holder| !health.differing_holders.contains(holder));
         health.holders = self.holders.borrow().members().count() as u64;
         health.holders_without_ttl = without_ttl;
@@ -31,7 +31,7 @@ impl Replication {
         drop(health);
 
         if has_new_difference {
-            let name = &*self.replica.name;
+            let name = &*self.local_map.name;
             let holders = logs::names(&differing);
             let line = LogLine::MapDiffers.of(self.subject());
             log!(
@@ -43,12 +43,12 @@ impl Replication {
 
     /// Logs a warning each time that the map grows to 80 % of its budget.
     fn warn_if_nearly_full(&self) {
-        let used = self.replica.budget_needed(&self.replica.contents());
-        let budget = self.replica.budget();
+        let used = self.local_map.budget_needed(&self.local_map.contents());
+        let budget = self.local_map.budget();
         let is_nearly_full = used >= budget - budget / 5;
 
         if is_nearly_full && !self.is_nearly_full.get() {
-            let name = &*self.replica.name;
+            let name = &*self.local_map.name;
             let line = LogLine::MapNearlyFull.of(self.subject());
             log!(
                 self.node.core,
@@ -80,7 +80,7 @@ impl Replication {
     /// If some copy of the map has a TTL, returns the nodes whose copies have none. This node may be one of them.
     fn nodes_without_ttl(&self) -> Vec<Name> {
         let holders = self.holders.borrow();
-        let has_local_ttl = self.replica.options.ttl.is_some();
+        let has_local_ttl = self.local_map.options.ttl.is_some();
         let has_any_ttl = has_local_ttl || holders.all.values().any(|holder| holder.has_ttl == Some(true));
         if !has_any_ttl {
             return Vec::new();
@@ -108,7 +108,7 @@ impl Replication {
         counters.count_drops(DropReason::ExpiredWrite, merged.expired);
 
         let refused = merged.without_room + merged.oversized + merged.deferred + merged.expired;
-        let name = &*self.replica.name;
+        let name = &*self.local_map.name;
         let peer = logs::node(from);
         let line = LogLine::MapRefused.of(self.subject_with(from));
         // Only a full map has a finding of its own in `doctor`.
@@ -124,11 +124,11 @@ impl Replication {
 
     /// Returns the subject of a log line about this map.
     pub(super) fn subject(&self) -> Subject {
-        Subject::Map(self.replica.name.clone(), None)
+        Subject::Map(self.local_map.name.clone(), None)
     }
 
     /// Returns the subject of a log line about this map and one peer.
     pub(super) fn subject_with(&self, peer: &NodeId) -> Subject {
-        Subject::Map(self.replica.name.clone(), Some(peer.shared_name().clone()))
+        Subject::Map(self.local_map.name.clone(), Some(peer.shared_name().clone()))
     }
 }

@@ -29,7 +29,7 @@ impl Replication {
 
         let mut record_keys = record_keys.into_iter();
         let mut writes = Vec::new();
-        self.replica.peek(|map| {
+        self.local_map.peek(|map| {
             let mut bytes = 0;
             while bytes < MAX_RECORD_BYTES {
                 let Some(key) = record_keys.next() else { break };
@@ -51,7 +51,7 @@ impl Replication {
         let Some(file) = self.file.get().filter(|file| file.may_have_journal()) else { return };
         file.is_compaction_due.set(true);
         file.compaction_job.borrow_mut().reset_backoff();
-        self.replica.schedule();
+        self.local_map.schedule();
 
         while file.is_compaction_due.get() || file.compaction_job.borrow().is_running() {
             if timeout_at(deadline.into(), self.turn_ended.notified()).await.is_err() {

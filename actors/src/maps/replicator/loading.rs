@@ -10,10 +10,10 @@ use memberlist_protocol::sync::map_file::{MapFile, MapFileError};
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
-use super::budget::Writer;
 use super::file_state::FileState;
-use super::history::{Gap, History};
 use super::replication::Replication;
+use crate::maps::history::{Gap, History};
+use crate::maps::local_map::budget::Writer;
 use crate::public_types::ShareError;
 use crate::runtime::slices::drop_in_background;
 use crate::runtime::store::MapStore;
@@ -37,7 +37,7 @@ struct Loaded {
 impl Replication {
     /// Restores this node's copy of the map from its files, and checks that they can be written.
     pub(super) async fn load(&self) -> Result<(), ShareError> {
-        let Some(location) = &self.replica.options.file else { return Ok(()) };
+        let Some(location) = &self.local_map.options.file else { return Ok(()) };
         if self.is_loaded() {
             return Ok(());
         }
@@ -49,7 +49,7 @@ impl Replication {
         let Loaded { file, replay } = decoded.map_err(|error| unusable_file(&store, &error.to_string()))?;
 
         // Without a file, the copy has no writes that peers could have missed. One can follow in the same microsecond.
-        let mut last_sync = self.replica.created.saturating_sub(1);
+        let mut last_sync = self.local_map.created.saturating_sub(1);
         let mut has_later_writes = false;
         if let Some(file) = file {
             last_sync = file.last_sync;
@@ -88,7 +88,7 @@ impl Replication {
             _ => return,
         };
 
-        let name = &*self.replica.name;
+        let name = &*self.local_map.name;
         let line = LogLine::MapOutdated.of(self.subject());
         log!(
             self.node.core,
@@ -115,9 +115,12 @@ impl Replication {
     }
 
     fn check_belongs_to_map(&self, file: &MapFile) -> Result<(), String> {
-        let replica = &self.replica;
-        if *file.name != *replica.name {
-            return Err(format!("it belongs to the shared value {:?}, not {:?}", file.name, &*replica.name));
+        let local_map = &self.local_map;
+        if *file.name != *local_map.name {
+            return Err(format!(
+                "it belongs to the shared value {:?}, not {:?}",
+                file.name, &*local_map.name
+            ));
         }
 
         let is_label_accepted = self.node.shared.credentials.read().labels.hears(file.label.as_bytes());
@@ -131,7 +134,7 @@ impl Replication {
         // Ignore the types of a file without entries. An application release may have created the file,
         // failed to open the map, and then been rolled back.
         if !file.writes.is_empty()
-            && let Some(why) = replica.type_mismatch(&file.types)
+            && let Some(why) = local_map.type_mismatch(&file.types)
         {
             return Err(format!("it has incompatible types: {why}"));
         }
@@ -140,7 +143,7 @@ impl Replication {
 
     /// Restores everything except the entries.
     fn restore_metadata(&self, file: &MapFile) {
-        self.replica.update(|contents, now| {
+        self.local_map.update(|contents, now| {
             // Entries that expired during the downtime must stay expired, even if the TTL has been raised.
             let cutoff_of_old_ttl = file.ttl.map_or(0, |ttl| now.saturating_sub(ttl));
             let saved_cutoff = file.expired_before.min(now);
@@ -151,7 +154,7 @@ impl Replication {
             let gap = file.gap.map(|(last_sync, provisional_before)| Gap { last_sync, provisional_before });
             let saved_history = History { origin: file.origin, gap };
             // With a TTL, no entry outlives the tombstone that removes it, so the file is never too old.
-            let retention = if file.ttl.is_some() { u64::MAX } else { self.replica.retention() };
+            let retention = if file.ttl.is_some() { u64::MAX } else { self.local_map.retention() };
             contents.set_history(saved_history.restored(file.last_sync, now, retention));
 
             // The file may have writes that no running peer has, so each peer must confirm the whole copy.
@@ -163,26 +166,26 @@ impl Replication {
     }
 
     async fn restore_writes(&self, writes: &[Write]) {
-        let replica = &self.replica;
+        let local_map = &self.local_map;
         let no_limit = Room::Memory(usize::MAX);
 
         for (index, batch) in writes.chunks(RESTORE_BATCH_LEN).enumerate() {
             if index > 0 {
                 yield_now().await;
             }
-            replica.update(|contents, _| {
+            local_map.update(|contents, _| {
                 for write in batch {
                     let write = write.clone();
-                    let _ = replica.with_accounting(contents, |contents| contents.apply(write, no_limit));
+                    let _ = local_map.with_accounting(contents, |contents| contents.apply(write, no_limit));
                 }
             });
         }
     }
 
     fn check_restored_size(&self) -> Result<(), String> {
-        let replica = &self.replica;
-        let is_too_large = replica.update(|contents, _| {
-            let exceeds_limit = replica.budget_used(contents) > replica.limit(Writer::Peer);
+        let local_map = &self.local_map;
+        let is_too_large = local_map.update(|contents, _| {
+            let exceeds_limit = local_map.budget_used(contents) > local_map.limit(Writer::Peer);
             // An evicting map never exceeds its limit. Some evictions are normal, because the files of a full map
             // also have entries that were evicted before.
             let has_evicted_most = contents.map.evicted().protected > contents.map.len() as u64;
@@ -190,7 +193,7 @@ impl Replication {
         });
 
         if is_too_large {
-            let budget = replica.budget();
+            let budget = local_map.budget();
             return Err(format!("its entries exceed the budget of {budget} bytes: raise `max_bytes`"));
         }
         Ok(())

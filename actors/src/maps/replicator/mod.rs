@@ -3,7 +3,7 @@
 //! last-write-wins maps of bytes, so replication runs no application code.
 //!
 //! ```text
-//!   insert ─► replica ─► write log ══ push, or broadcast ══► holders
+//!   insert ─► LocalMap ─► write log ══ push, or broadcast ══► holders
 //!             │  ▲
 //!      file ◄─┘  └── pull of differences ◄── when opening, after a push/pull, or on a holder's request
 //! ```
@@ -36,51 +36,35 @@ use crate::supervisor::Child;
 mod absences;
 mod blame;
 mod broadcasts;
-mod budget;
 mod clocks;
-mod contents;
-mod context;
 mod eviction;
 mod file_state;
 mod fill;
 mod flush;
 mod health;
-mod history;
-mod holders;
-mod job;
 mod journal;
-pub(crate) mod legacy;
 mod loading;
-mod options;
 pub(crate) mod peer_call;
 mod pull;
 mod push;
 mod refresh;
-mod replica;
-mod replicas;
 mod replication;
 mod saving;
 mod search;
 mod serving;
 mod transfer;
-pub(crate) mod wire;
-mod write_log;
-mod writes;
 
 use self::broadcasts::Broadcasts;
-use self::contents::Phase;
-pub(crate) use self::context::MapsNode;
 use self::flush::HandoffReason;
-use self::job::Turn;
-pub use self::options::MapOptions;
-pub(crate) use self::replica::{Replica, Status};
-pub(crate) use self::replicas::Replicas;
 use self::replication::Replication;
+use super::context::MapsNode;
+use super::job::Turn;
+use super::local_map::contents::Phase;
 
 /// The state of Replicator, which survives a restart of the actor.
 #[derive(Default)]
 pub(crate) struct ReplicatorState {
-    /// The open maps, keyed by [`Replica::map_id`].
+    /// The open maps, keyed by their `map_id`.
     maps: SortedMap<u64, ScheduledMap>,
     ids_by_name: SortedMap<Name, u64>,
     broadcasts: Broadcasts,
@@ -127,23 +111,23 @@ impl Replicator {
     /// Returns the named map if it is loaded and has not been closed.
     fn find(&self, name: &str) -> Option<Rc<Replication>> {
         let map_id = *self.state.borrow().ids_by_name.get(name)?;
-        self.get(map_id).filter(|map| map.is_loaded() && !map.replica.is_closed())
+        self.get(map_id).filter(|map| map.is_loaded() && !map.local_map.is_closed())
     }
 
     /// Returns the maps that have not been closed.
     fn maps(&self) -> Vec<Rc<Replication>> {
         let state = self.state.borrow();
         let maps = state.maps.values().map(|scheduled| &scheduled.map);
-        maps.filter(|map| !map.replica.is_closed()).cloned().collect()
+        maps.filter(|map| !map.local_map.is_closed()).cloned().collect()
     }
 
     /// Starts replicating newly opened maps.
     fn add_new_maps(&self) {
         let state = &mut *self.state.borrow_mut();
-        for replica in self.node.replicas.all() {
-            state.ids_by_name.insert(replica.name.clone(), replica.map_id);
-            state.maps.entry(replica.map_id).or_insert_with(|| {
-                let map = Replication::new(self.node.clone(), replica);
+        for local_map in self.node.local_maps.all() {
+            state.ids_by_name.insert(local_map.name.clone(), local_map.map_id);
+            state.maps.entry(local_map.map_id).or_insert_with(|| {
+                let map = Replication::new(self.node.clone(), local_map);
                 ScheduledMap { map: Rc::new(map), next_turn: None }
             });
         }
@@ -158,7 +142,7 @@ impl Replicator {
         let Some(map) = self.get(map_id) else { return };
 
         let state = &mut *self.state.borrow_mut();
-        if map.replica.is_closed() {
+        if map.local_map.is_closed() {
             state.maps.remove(&map_id);
             state.ids_by_name.retain(|_, id| *id != map_id);
             return;
@@ -169,7 +153,7 @@ impl Replicator {
         let is_postponed = map.postpone_during_burst(&mut turn);
         if !is_postponed {
             // Do this before reading the log, so that any later write schedules another turn.
-            map.replica.begin_turn();
+            map.local_map.begin_turn();
             state.broadcasts.enqueue_if_needed(&map);
             map.advance(&mut turn);
         }
@@ -209,17 +193,17 @@ impl Replicator {
     /// Rejects further writes to a map, hands the map off to another member, and then frees it.
     fn close(&self, map_id: u64, within: Duration, reply: Reply<FlushReport>) {
         let Some(map) = self.get(map_id) else { return };
-        if map.replica.is_closed() {
+        if map.local_map.is_closed() {
             return;
         }
-        map.replica.update(|contents, _| contents.phase = Phase::Closing);
+        map.local_map.update(|contents, _| contents.phase = Phase::Closing);
 
         let state = self.state.clone();
         self.node.local.spawn("close", async move {
             send_last_broadcasts(&state, std::slice::from_ref(&map)).await;
             let handoff = map.unless_closed(map.hand_over(within, HandoffReason::Close)).await;
             if let Some(handoff) = handoff {
-                map.node.replicas.remove(&map.replica);
+                map.node.local_maps.remove(&map.local_map);
                 let _ = reply.send(handoff.report);
             }
         });
@@ -293,9 +277,9 @@ impl Actor for Replicator {
     fn started(&mut self, ctx: &mut Context<Self>) {
         // Before a restart, the actor may have missed a turn or a member event. `begin_turn` forgets a request for a
         // turn that may have been lost, so that `schedule` sends a new one.
-        for replica in self.node.replicas.all() {
-            replica.begin_turn();
-            replica.schedule();
+        for local_map in self.node.local_maps.all() {
+            local_map.begin_turn();
+            local_map.schedule();
         }
         for map in &self.maps() {
             map.ask_all_members();
@@ -338,7 +322,7 @@ impl Handler<MemberEvent> for Replicator {
                 MemberEvent::Snapshot(_) => map.ask_all_members(),
                 _ => {}
             }
-            map.replica.schedule();
+            map.local_map.schedule();
         }
     }
 }

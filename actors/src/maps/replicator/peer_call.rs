@@ -7,8 +7,8 @@ use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::sync::lww_map::eviction::Cutoffs;
 
 use super::Replicator;
-use super::legacy::{Changes, HandOver, Pull};
-use super::wire::{Announce, Compare, Confirm, Fetch, FetchKept, GetLimits, Greet, LookUp, Push};
+use crate::maps::legacy::{Changes, HandOver, Pull};
+use crate::maps::wire::{Announce, Compare, Confirm, Fetch, FetchKept, GetLimits, Greet, LookUp, Push};
 use crate::messaging::answers::{Handled, HandlerResult};
 use crate::public_types::peer_message::PeerMessage;
 

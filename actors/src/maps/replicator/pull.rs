@@ -27,7 +27,7 @@
 //! pulls are retried with backoff.
 //!
 //! A pull also serves two special cases. It [*fills*](super::fill) a new copy with all entries of a synced holder.
-//! It drops [*provisional*](super::history) entries, which come from an old file, if a more recent copy lacks them.
+//! It drops [*provisional*](crate::maps::history) entries, which come from an old file, if a more recent copy lacks them.
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -40,14 +40,14 @@ use tokio::sync::SemaphorePermit;
 
 use super::clocks::ClockSkew;
 use super::fill::Fill;
-use super::history::History;
-use super::holders::Holders;
-use super::job::Turn;
-use super::legacy::{Pull, Pulled};
 use super::replication::{MAX_PULLS, Replication};
 use super::transfer::{PullError, Transfer};
-use super::wire::{Capacity, Fetch, FetchKept, Fetched, Greet, Greeting, Profile};
-use super::writes::DEFAULT_TIME;
+use crate::maps::history::History;
+use crate::maps::holders::Holders;
+use crate::maps::job::Turn;
+use crate::maps::legacy::{Pull, Pulled};
+use crate::maps::local_map::writes::DEFAULT_TIME;
+use crate::maps::wire::{Capacity, Fetch, FetchKept, Fetched, Greet, Greeting, Profile};
 use crate::metrics::DropReason;
 use crate::public_types::MissingReason;
 use crate::runtime::{LogLine, after, log, logs, now};
@@ -124,7 +124,7 @@ impl Replication {
     pub(super) fn pull_later(&self, id: &NodeId) {
         if let Some(mut holder) = self.track_holder(id) {
             holder.is_pull_due = true;
-            self.replica.schedule();
+            self.local_map.schedule();
         }
     }
 
@@ -157,7 +157,7 @@ impl Replication {
             Err(PullError::NotOpen) => self.forget_holder(from),
             Err(error) => self.report_failed_pull(from, error),
         }
-        self.replica.schedule();
+        self.local_map.schedule();
         result
     }
 
@@ -272,17 +272,17 @@ impl Replication {
         let common = self.determine_common_writes(from, local_profile, greeting).await?;
         let _permits = self.acquire_permits().await;
 
-        let history = self.replica.contents().history;
+        let history = self.local_map.contents().history;
         // If this copy started empty while an older copy existed, treat it as new and fill it from the older
         // copy.
-        let is_filling = !self.replica.is_open_and_synced() || peer.history.origin < history.origin;
+        let is_filling = !self.local_map.is_open_and_synced() || peer.history.origin < history.origin;
         // If the clocks agree, a write from the future was made before a clock was corrected. Deferring that write
         // would fail all flushes of the peer until its time has come.
         let trusts_timestamps = skew.is_none();
         let was_outdated = self.reconcile(from, peer, history, &common, trusts_timestamps).await?;
 
         // An evicting copy makes room by itself, so only its evictions show whether the peer's entries have fitted.
-        if peer.is_synced && self.replica.options.eviction.is_some() {
+        if peer.is_synced && self.local_map.options.eviction.is_some() {
             if let Some(capacity) = common.peer_capacity {
                 self.record_finished_pull(from, capacity.cutoffs);
             }
@@ -304,7 +304,7 @@ impl Replication {
         greeting: &Greeting,
     ) -> Result<CommonWrites, PullError> {
         let since = local_profile.expired_before.max(greeting.profile.expired_before);
-        self.replica.highest_cutoff.fetch_max(since, Relaxed);
+        self.local_map.highest_cutoff.fetch_max(since, Relaxed);
 
         Ok(match self.compare_evicting_copies(from, since).await? {
             Some(response) => CommonWrites {
@@ -333,12 +333,12 @@ impl Replication {
         trusts_timestamps: bool,
     ) -> Result<bool, PullError> {
         // Either copy may be outdated compared with the other. Its writes before the returned time are provisional.
-        let retention = self.replica.retention();
+        let retention = self.local_map.retention();
         let outdated_before = history.outdated_before(&peer.history, retention);
         let peer_outdated_before = peer.history.outdated_before(&history, retention);
         let is_outdated = outdated_before.is_some();
 
-        let checksum = self.replica.update(|contents, _| {
+        let checksum = self.local_map.update(|contents, _| {
             // If neither copy is outdated, this copy is about to receive any provisional entries of the peer. It adopts
             // the later of the two offline periods first, so that it never appears fresh while it has such entries.
             if !is_outdated && peer_outdated_before.is_none() {
@@ -400,13 +400,13 @@ impl Replication {
         // the member is a holder.
         let is_known_holder = self.holder(from).is_some();
         if !is_known_holder {
-            let smallest_digest = self.replica.peek(|map| map.digest(1));
+            let smallest_digest = self.local_map.peek(|map| map.digest(1));
             self.fetch_legacy_page(from, smallest_digest, Some(END_OF_KEY_RANGE.to_vec())).await?;
         }
 
         let _permits = self.acquire_permits().await;
         let (history, since) =
-            self.replica.update(|contents, _| (contents.history, contents.map.expired_before()));
+            self.local_map.update(|contents, _| (contents.history, contents.map.expired_before()));
         let is_filling = !self.is_filled();
         // Version 0.1.2 accepts any timestamp, so deferring writes during the initial sync would lose them in
         // an upgrade.
@@ -444,7 +444,7 @@ impl Replication {
         digest: Digest,
         after: Option<Vec<u8>>,
     ) -> Result<Fetched, PullError> {
-        let request = Pull { name: self.name(), types: self.replica.types.to_bytes(), digest, after };
+        let request = Pull { name: self.name(), types: self.local_map.types.to_bytes(), digest, after };
         let (fingerprint, result) = match self.node.messaging.ask(from, &request, PAGE_TIMEOUT).await? {
             Pulled::Page(fingerprint, page) => (fingerprint, Ok(Fetched { page, oversized: 0 })),
             Pulled::OtherTypes(fingerprint, why) => {
@@ -464,7 +464,7 @@ impl Replication {
     /// Acquires the semaphore permits that are needed to fetch entries from a peer. During the initial sync,
     /// only one transfer runs at a time, so that the same entries are not fetched from several peers.
     async fn acquire_permits(&self) -> Option<SemaphorePermit<'_>> {
-        let is_initial_sync = || !self.replica.is_open() && self.fill.get() == Fill::Incomplete;
+        let is_initial_sync = || !self.local_map.is_open() && self.fill.get() == Fill::Incomplete;
         let count = if is_initial_sync() { MAX_PULLS } else { 1 };
         let mut permits = self.pull_permits.acquire_many(count).await.ok()?;
 
@@ -479,7 +479,7 @@ impl Replication {
     /// Updates this copy's history after all of a peer's writes have been fetched. `was_outdated` is true if this
     /// copy has just dropped the provisional entries that the peer lacks.
     fn merge_history(&self, peer_history: History, was_outdated: bool) {
-        self.replica.update(|contents, _| {
+        self.local_map.update(|contents, _| {
             let origin = contents.history.origin.min(peer_history.origin);
             let gap = if was_outdated { peer_history.gap } else { contents.history.gap };
             contents.set_history(History { origin, gap });
@@ -494,7 +494,7 @@ impl Replication {
         }
         let is_recent = || failing_since.is_none_or(|since| now() < since + FAILURE_WARNING_DELAY);
 
-        let name = &*self.replica.name;
+        let name = &*self.local_map.name;
         let peer = logs::node(from);
         let subject = self.subject_with(from);
         match error {

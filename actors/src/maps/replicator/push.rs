@@ -20,11 +20,11 @@ use futures_util::{FutureExt, StreamExt};
 use memberlist_protocol::membership::NodeId;
 use tokio::time::sleep_until;
 
-use super::holders::{Holder, STALL_TIMEOUT};
-use super::job::Turn;
-use super::legacy::HandOver;
 use super::replication::{MAX_PAGE_BYTES, Replication};
-use super::wire::{Confirm, Push, Receipt};
+use crate::maps::holders::{Holder, STALL_TIMEOUT};
+use crate::maps::job::Turn;
+use crate::maps::legacy::HandOver;
+use crate::maps::wire::{Confirm, Push, Receipt};
 use crate::public_types::{AskError, Cause, MissingReason, NotSent, SendError, peer_message};
 use crate::runtime::{LogLine, after, log, logs, now};
 
@@ -79,7 +79,7 @@ impl Batch {
 impl Replication {
     /// Starts the requests that are due for each holder, and drops the writes that no holder needs from the log.
     pub(super) fn plan_pushes(self: &Rc<Self>, turn: &mut Turn) {
-        let log = self.replica.contents().log.positions();
+        let log = self.local_map.contents().log.positions();
         let mut holders = self.holders.borrow_mut();
         let has_many_holders = holders.are_many();
         // The oldest log position that is still needed. Each holder that gets pushes may lower it.
@@ -119,7 +119,7 @@ impl Replication {
         // Broadcasts read from the same log.
         let keep_from = keep_from.min(self.broadcast_position.get());
         if keep_from > log.start {
-            self.replica.update(|contents, _| contents.log.trim(keep_from));
+            self.local_map.update(|contents, _| contents.log.trim(keep_from));
         }
     }
 
@@ -186,14 +186,14 @@ impl Replication {
 
     /// Encodes the writes from log position `start` onwards. Returns `None` if they have left the log.
     fn encode_batch(&self, start: u64, max_bytes: usize) -> Option<Batch> {
-        let contents = self.replica.contents();
+        let contents = self.local_map.contents();
         if start < contents.log.start() {
             return None;
         }
         let (writes, end) = contents.batch(start, max_bytes);
         drop(contents);
 
-        let fingerprint = self.replica.fingerprint;
+        let fingerprint = self.local_map.fingerprint;
         let push = Push { name: self.name(), from: self.local_instance(), fingerprint, writes };
         Some(Batch { start, end, max_bytes, request: peer_message::encode(&push) })
     }
@@ -239,7 +239,7 @@ impl Replication {
                     if !may_continue {
                         return;
                     }
-                    self.replica.schedule();
+                    self.local_map.schedule();
                 }
                 () = self.turn_ended.notified() => {}
                 () = sleep_until(not_before.into()), if not_before > now() => {}
@@ -344,7 +344,7 @@ impl Replication {
                 self.forget_holder(id);
             }
         }
-        self.replica.schedule();
+        self.local_map.schedule();
         receipt
     }
 
@@ -355,7 +355,7 @@ impl Replication {
     }
 
     async fn send_hand_over(&self, id: &NodeId) -> Receipt {
-        let checksum = self.replica.peek(|map| map.checksum());
+        let checksum = self.local_map.peek(|map| map.checksum());
         let request = HandOver(vec![(self.name(), checksum)]);
         match self.node.messaging.ask(id, &request, CONFIRM_TIMEOUT).await {
             Ok(taken_maps) if !taken_maps.is_empty() => Receipt::Merged,
@@ -369,7 +369,7 @@ impl Replication {
             return;
         }
 
-        let name = &*self.replica.name;
+        let name = &*self.local_map.name;
         let peer = logs::node(id);
         let line = LogLine::MapNotTaken.of(self.subject_with(id));
         // Only a full map has a finding of its own in `doctor`.

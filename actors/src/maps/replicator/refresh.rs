@@ -9,9 +9,9 @@ use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::membership::NodeId;
 use tokio::time::timeout_at;
 
-use super::holders::MAX_DIRECT_HOLDERS;
 use super::replication::Replication;
 use super::transfer::PullError;
+use crate::maps::holders::MAX_DIRECT_HOLDERS;
 use crate::public_types::{FlushReport, MissingReason};
 
 /// The result of the pull from each member that a refresh has considered.
@@ -24,7 +24,7 @@ impl Replication {
         let mut results = PullResults::new();
         let _ = timeout_at(deadline.into(), self.pull_from_all(&mut results)).await;
 
-        let mut report = FlushReport::empty(self.replica.sync_state());
+        let mut report = FlushReport::empty(self.local_map.sync_state());
         for (id, result) in results {
             if self.node.core.live_member(&id).is_none() {
                 continue;

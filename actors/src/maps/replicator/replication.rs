@@ -14,17 +14,17 @@ use memberlist_protocol::sync::lww_map::Write;
 use tokio::sync::{Notify, Semaphore, oneshot};
 
 use super::clocks::ClockReading;
-use super::contents::Contents;
-use super::context::MapsNode;
 use super::file_state::FileState;
 use super::fill::Fill;
 use super::flush::FlushTarget;
-use super::holders::{Holder, Holders};
-use super::job::{Attempt, Turn};
-use super::replica::Replica;
 use super::search::Search;
-use super::wire::{Instance, Profile};
-use super::writes::Merged;
+use crate::maps::context::MapsNode;
+use crate::maps::holders::{Holder, Holders};
+use crate::maps::job::{Attempt, Turn};
+use crate::maps::local_map::LocalMap;
+use crate::maps::local_map::contents::Contents;
+use crate::maps::local_map::writes::Merged;
+use crate::maps::wire::{Instance, Profile};
 use crate::runtime::{after, now};
 
 /// Maximum number of peers from which one map's entries are fetched concurrently.
@@ -57,7 +57,7 @@ const BURST_WRITES: u64 = 256;
 /// The state of one map on the node's thread. It survives a restart of the actor.
 pub(super) struct Replication {
     pub(super) node: Rc<MapsNode>,
-    pub(super) replica: Arc<Replica>,
+    pub(super) local_map: Arc<LocalMap>,
     pub(super) holders: RefCell<Holders>,
     /// The search for further holders.
     pub(super) search: RefCell<Search>,
@@ -108,24 +108,24 @@ struct BurstWindow {
 
 /// A guard that makes Replicator process the map again when a task finishes or panics.
 struct RunningTask {
-    replica: Arc<Replica>,
+    local_map: Arc<LocalMap>,
     _attempt: Attempt,
 }
 
 impl Drop for RunningTask {
     fn drop(&mut self) {
-        self.replica.schedule();
+        self.local_map.schedule();
     }
 }
 
 impl Replication {
-    pub(super) fn new(node: Rc<MapsNode>, replica: Arc<Replica>) -> Self {
+    pub(super) fn new(node: Rc<MapsNode>, local_map: Arc<LocalMap>) -> Self {
         Self {
-            holders: RefCell::new(Holders::new(replica.fingerprint)),
+            holders: RefCell::new(Holders::new(local_map.fingerprint)),
             search: RefCell::default(),
             fill: Cell::new(Fill::Incomplete),
             agreed_clock: Cell::new(None),
-            clock_at_last_turn: Cell::new(ClockReading::of(&replica)),
+            clock_at_last_turn: Cell::new(ClockReading::of(&local_map)),
             file: OnceCell::new(),
             pull_permits: Semaphore::new(MAX_PULLS as usize),
             next_repair: Cell::new(after(node.core.config.push_pull_interval)),
@@ -142,7 +142,7 @@ impl Replication {
             has_evicting_source: Cell::new(false),
             has_made_room: Cell::new(false),
             node,
-            replica,
+            local_map,
         }
     }
 
@@ -201,7 +201,7 @@ impl Replication {
 
     /// Returns true if the map has no file, or if its file has been read. A map is not replicated until then.
     pub(super) fn is_loaded(&self) -> bool {
-        self.replica.options.file.is_none() || self.file.get().is_some()
+        self.local_map.options.file.is_none() || self.file.get().is_some()
     }
 
     pub(super) fn is_flushing(&self) -> bool {
@@ -211,7 +211,7 @@ impl Replication {
     /// Spawns `task` as one attempt of a retried operation. The task is cancelled if the map is closed.
     pub(super) fn spawn(self: &Rc<Self>, attempt: Attempt, task: impl AsyncFnOnce(&Self) + 'static) {
         let this = self.clone();
-        let running = RunningTask { replica: self.replica.clone(), _attempt: attempt };
+        let running = RunningTask { local_map: self.local_map.clone(), _attempt: attempt };
         self.node.local.spawn("replication", async move {
             let _running = running;
             this.unless_closed(task(&this)).await;
@@ -220,7 +220,7 @@ impl Replication {
 
     /// Runs `task`. Returns `None` if the map is closed first.
     pub(super) async fn unless_closed<T>(&self, task: impl Future<Output = T>) -> Option<T> {
-        let mut status = self.replica.status.follow();
+        let mut status = self.local_map.status.follow();
         tokio::select! {
             biased;
             _ = status.until(|status| status.is_closed) => None,
@@ -240,7 +240,7 @@ impl Replication {
             return Some(holder);
         }
 
-        self.replica.schedule();
+        self.local_map.schedule();
         let log_end = self.log_end();
         let holders = self.holders.borrow_mut();
         RefMut::filter_map(holders, |holders| holders.track(&self.node.shared, id, log_end)).ok()
@@ -249,15 +249,15 @@ impl Replication {
     pub(super) fn forget_holder(&self, id: &NodeId) {
         let was_tracked = self.holders.borrow_mut().all.remove(id).is_some();
         if was_tracked {
-            self.replica.schedule();
+            self.local_map.schedule();
         }
     }
 
     /// Records the `Profile` that a peer has sent for its copy of the map. Returns a description of the
     /// mismatch if the peer's key or value types are incompatible.
     pub(super) fn record_profile(&self, id: &NodeId, profile: &Profile) -> Option<String> {
-        let has_same_types = profile.fingerprint == self.replica.fingerprint;
-        let mismatch = if has_same_types { None } else { self.replica.type_mismatch(&profile.types) };
+        let has_same_types = profile.fingerprint == self.local_map.fingerprint;
+        let mismatch = if has_same_types { None } else { self.local_map.type_mismatch(&profile.types) };
         self.holders.borrow_mut().remember_types(profile.fingerprint, mismatch.is_none());
 
         // A node that is about to fail to open the map is not a holder.
@@ -269,32 +269,32 @@ impl Replication {
             holder.has_ttl = Some(profile.ttl.is_some());
             holder.max_message = usize::try_from(profile.max_message).unwrap_or(usize::MAX);
         }
-        self.replica.schedule();
+        self.local_map.schedule();
         mismatch
     }
 
     /// Describes this node's copy of the map for a peer.
     pub(super) fn profile(&self) -> Profile {
-        let replica = &self.replica;
+        let local_map = &self.local_map;
         let (clock, expired_before, history) =
-            replica.update(|contents, now| (now, contents.map.expired_before(), contents.history));
+            local_map.update(|contents, now| (now, contents.map.expired_before(), contents.history));
 
         Profile {
-            opening: replica.map_id,
-            types: replica.types.to_bytes(),
-            fingerprint: replica.fingerprint,
-            ttl: replica.ttl(),
+            opening: local_map.map_id,
+            types: local_map.types.to_bytes(),
+            fingerprint: local_map.fingerprint,
+            ttl: local_map.ttl(),
             max_message: self.node.shared.max_message() as u64,
             clock,
             expired_before,
             history,
-            is_open: replica.is_open(),
+            is_open: local_map.is_open(),
             is_synced: self.is_filled(),
         }
     }
 
     pub(super) fn name(&self) -> String {
-        self.replica.name.to_string()
+        self.local_map.name.to_string()
     }
 
     pub(super) fn local_instance(&self) -> Instance {
@@ -302,7 +302,7 @@ impl Replication {
     }
 
     pub(super) fn log_end(&self) -> u64 {
-        self.replica.contents().log.end()
+        self.local_map.contents().log.end()
     }
 
     /// Returns the maximum size, in bytes, of the map entries in one message to a peer. The entries may take a
@@ -315,15 +315,15 @@ impl Replication {
     /// Merges writes that a peer has pushed or broadcast.
     pub(super) fn merge_pushed(&self, from: &NodeId, writes: Vec<Write>) -> Merged {
         let trusts_timestamps = false;
-        let merged = self.replica.merge(writes, trusts_timestamps);
+        let merged = self.local_map.merge(writes, trusts_timestamps);
         self.report_refusals(from, merged);
         merged
     }
 
     /// Removes expired writes, as every update of the contents does, and requests a turn for the next expiry.
     fn expire(&self, turn: &mut Turn) {
-        let lifetime = self.replica.ttl().unwrap_or_else(|| self.replica.retention());
-        let delay = self.replica.update(|contents, now| delay_until_next_sweep(contents, lifetime, now));
+        let lifetime = self.local_map.ttl().unwrap_or_else(|| self.local_map.retention());
+        let delay = self.local_map.update(|contents, now| delay_until_next_sweep(contents, lifetime, now));
         if let Some(delay) = delay {
             turn.wake_at(now() + delay);
         }

@@ -14,10 +14,10 @@ use tokio::task::yield_now;
 use tokio::time::{timeout, timeout_at};
 
 use super::file_state::{FileState, Files, SavedState};
-use super::job::Turn;
 use super::journal::append;
-use super::options::DEFAULT_JOURNAL_FROM;
 use super::replication::Replication;
+use crate::maps::job::Turn;
+use crate::maps::local_map::options::DEFAULT_JOURNAL_FROM;
 use crate::runtime::slices::drop_in_background;
 use crate::runtime::store::FileChange;
 use crate::runtime::{LogLine, ThreadError, log, now};
@@ -42,7 +42,7 @@ impl Replication {
     /// Starts the save and the compaction that are due.
     pub(super) fn plan_save(self: &Rc<Self>, turn: &mut Turn) {
         let Some(file) = self.file.get() else { return };
-        let contents = self.replica.contents();
+        let contents = self.local_map.contents();
         let revision = contents.revision;
         let log_end = contents.log.end();
         drop(contents);
@@ -66,9 +66,9 @@ impl Replication {
     /// Records which peers are in sync, because the file stores when all of them last were.
     fn update_absences(&self, file: &FileState, log_end: u64) {
         let view = self.node.core.view();
-        let now = self.replica.now();
+        let now = self.local_map.now();
         let holders = self.holders.borrow();
-        file.absences.borrow_mut().update(&holders, &view, log_end, now, self.replica.retention());
+        file.absences.borrow_mut().update(&holders, &view, log_end, now, self.local_map.retention());
     }
 
     /// Returns the time between the last save and the next save.
@@ -87,8 +87,8 @@ impl Replication {
     pub(super) async fn wait_until_saved(&self, deadline: Instant) -> Option<String> {
         let file = self.file.get()?;
         let _flushing = self.flushes.clone();
-        let revision = self.replica.contents().revision;
-        self.replica.schedule();
+        let revision = self.local_map.contents().revision;
+        self.local_map.schedule();
 
         while !file.is_settled(revision) {
             if timeout_at(deadline.into(), self.turn_ended.notified()).await.is_err() {
@@ -99,7 +99,7 @@ impl Replication {
     }
 
     fn state_to_save(&self, file: &FileState, revision: u64) -> SavedState {
-        let is_synced = self.replica.sync_state().is_synced();
+        let is_synced = self.local_map.sync_state().is_synced();
         SavedState { revision, is_synced, absent_since: file.absences.borrow().earliest() }
     }
 
@@ -120,7 +120,7 @@ impl Replication {
 
     /// Records the result of a save for the metrics and for flushes. `error` is `None` if the save has succeeded.
     pub(super) fn report_save(&self, file: &FileState, error: Option<String>) {
-        let mut health = lock(&self.replica.health);
+        let mut health = lock(&self.local_map.health);
         health.is_save_failing = error.is_some();
         health.save_error = error.as_ref().map(|error| format!("{}: {error}", file.store.place()));
         drop(health);
@@ -133,9 +133,9 @@ impl Replication {
     }
 
     pub(super) fn report_save_failure(&self, file: &FileState, error: &str) {
-        lock(&self.replica.health).save_failures += 1;
+        lock(&self.local_map.health).save_failures += 1;
 
-        let name = &*self.replica.name;
+        let name = &*self.local_map.name;
         let path = file.store.place();
         let line = LogLine::MapNotSaved.of(self.subject());
         log!(
@@ -159,8 +159,8 @@ impl Replication {
 
         let (state, header) = self.describe(file);
         let old_last_sync = file.last_sync.replace(header.last_sync);
-        let journal_from = self.replica.options.journal_from;
-        let unsaved_keys = self.replica.update(|contents, _| contents.take_unsaved(journal_from));
+        let journal_from = self.local_map.options.journal_from;
+        let unsaved_keys = self.local_map.update(|contents, _| contents.take_unsaved(journal_from));
 
         match unsaved_keys {
             Some(keys) if may_append => self.append_changes(file, files, keys, header, old_last_sync).await?,
@@ -223,11 +223,11 @@ impl Replication {
 
     /// Returns the map's current state, and the header for its file: a `MapFile` with everything except the entries.
     pub(super) fn describe(&self, file: &FileState) -> (SavedState, MapFile) {
-        let replica = &self.replica;
+        let local_map = &self.local_map;
         let label = self.node.shared.credentials.read().labels.own;
-        let types = replica.types.to_bytes();
+        let types = local_map.types.to_bytes();
 
-        replica.update(|contents, now| {
+        local_map.update(|contents, now| {
             let state = self.state_to_save(file, contents.revision);
             // The last sync is the time until which all peers have this copy's writes. It advances only while the
             // copy is synced, and no further than the start of a peer's absence.
@@ -237,7 +237,7 @@ impl Replication {
                 name: self.name(),
                 label,
                 types,
-                ttl: replica.ttl(),
+                ttl: local_map.ttl(),
                 expired_before: contents.map.expired_before(),
                 last_sync,
                 origin: contents.history.origin,
@@ -257,7 +257,7 @@ impl Replication {
 
         loop {
             let mut page =
-                self.replica.peek(|map| map.page(&Digest::default(), cursor.as_deref(), page_size));
+                self.local_map.peek(|map| map.page(&Digest::default(), cursor.as_deref(), page_size));
             writes.append(&mut page.writes);
             cursor = page.next;
             if cursor.is_none() {

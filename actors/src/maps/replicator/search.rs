@@ -25,13 +25,13 @@ use rand::seq::SliceRandom;
 use tokio::time::{sleep, timeout, timeout_at};
 
 use super::fill::Fill;
-use super::holders::MAX_DIRECT_HOLDERS;
-use super::job::{Job, Turn};
 use super::replication::Replication;
 use super::transfer::PullError;
-use super::wire::Announce;
 use crate::joining::decision::{Basis, SEARCH_PERIOD};
 use crate::joining::push_pull_now::{push_pull_now, push_pull_with};
+use crate::maps::holders::MAX_DIRECT_HOLDERS;
+use crate::maps::job::{Job, Turn};
+use crate::maps::wire::Announce;
 use crate::messaging::own_broadcasts::Broadcast;
 use crate::public_types::peer_message::{self, PeerMessage};
 use crate::public_types::{JoinState, MissingReason, ShareError, SyncState};
@@ -127,7 +127,7 @@ impl Replication {
     /// Starts the search or the greetings that are due, and ends the opening of the map when it has timed out.
     pub(super) fn plan_search(self: &Rc<Self>, turn: &mut Turn) {
         let mut search = self.search.borrow_mut();
-        if !self.replica.is_open() && self.is_loaded() {
+        if !self.local_map.is_open() && self.is_loaded() {
             let open_timeout = if self.is_shutting_down() { SHUTDOWN_OPEN_TIMEOUT } else { OPEN_TIMEOUT };
             let waiting_since = *search.waiting_since.get_or_insert(turn.now);
             if turn.is_due_or_wake_at(waiting_since + open_timeout) {
@@ -136,7 +136,7 @@ impl Replication {
         }
 
         // Search until this copy is synced. Afterwards, only the members that have not answered yet are greeted.
-        if !self.replica.is_open_and_synced() {
+        if !self.local_map.is_open_and_synced() {
             let is_alone = self.node.core.view.borrow().alive_count() == 1;
             let max_backoff = if is_alone { MAX_BACKOFF_ALONE } else { MAX_SEARCH_BACKOFF };
             if let Some(attempt) = search.job.try_start(turn, max_backoff) {
@@ -150,7 +150,7 @@ impl Replication {
     }
 
     fn is_shutting_down(&self) -> bool {
-        self.replica.common.is_shutting_down.load(SeqCst)
+        self.local_map.common.is_shutting_down.load(SeqCst)
     }
 
     /// Plans to greet a member that has joined or returned. The member may have opened the map on the other side of
@@ -184,7 +184,7 @@ impl Replication {
                 self.ask_member(&id, now());
             }
         }
-        self.replica.schedule();
+        self.local_map.schedule();
     }
 
     /// Makes one attempt to open the map with a synced copy.
@@ -193,7 +193,7 @@ impl Replication {
             self.finish_opening(Err(error));
             return;
         }
-        self.replica.schedule();
+        self.local_map.schedule();
 
         // A search is conclusive only if this node knows the members of its cluster.
         let is_first_search = self.search.borrow().finished_searches == 0;
@@ -223,7 +223,7 @@ impl Replication {
         }
 
         if let Some(error) = findings.type_error
-            && !self.replica.options.allows_other_types
+            && !self.local_map.options.allows_other_types
         {
             self.finish_opening(Err(error));
             return;
@@ -248,15 +248,15 @@ impl Replication {
 
     /// Reports `result` to the callers that are opening the map, unless they already have a result.
     fn finish_opening(&self, result: Result<(), ShareError>) {
-        if self.replica.is_open() {
+        if self.local_map.is_open() {
             return;
         }
 
         // The name must be free before the caller sees the error.
         if result.is_err() {
-            self.node.replicas.remove(&self.replica);
+            self.node.local_maps.remove(&self.local_map);
         }
-        self.replica.status.modify(|status| status.opened = Some(result));
+        self.local_map.status.modify(|status| status.opened = Some(result));
     }
 
     fn uptime(&self) -> Duration {
@@ -491,7 +491,7 @@ impl Replication {
     /// Broadcasts that this node has opened the map. Errors are ignored, because the search also queries members
     /// individually.
     fn announce(&self) {
-        let announcement = Announce { name: self.name(), opening: self.replica.map_id };
+        let announcement = Announce { name: self.name(), opening: self.local_map.map_id };
         if let Ok(bytes) = peer_message::encode(&announcement) {
             let _ = self.node.messaging.broadcast(Announce::KIND, Broadcast::new(bytes));
         }

@@ -1,5 +1,5 @@
-//! The Replicator actor's handlers for messages from peers. [`wire`](super::wire) describes the messages, and
-//! [`legacy`](super::legacy) those of version 0.1.2. A *holder* is a peer that has a map open.
+//! The Replicator actor's handlers for messages from peers. [`wire`](crate::maps::wire) describes the messages, and
+//! [`legacy`](crate::maps::legacy) those of version 0.1.2. A *holder* is a peer that has a map open.
 
 use std::rc::Rc;
 
@@ -11,11 +11,11 @@ use memberlist_protocol::sync::lww_map::eviction::Cutoffs;
 use memberlist_protocol::wire::native;
 
 use super::Replicator;
-use super::holders::STALL_TIMEOUT;
-use super::legacy::{Changes, HandOver, Pull, Pulled};
 use super::replication::Replication;
 use super::transfer::PullError;
-use super::wire::{
+use crate::maps::holders::STALL_TIMEOUT;
+use crate::maps::legacy::{Changes, HandOver, Pull, Pulled};
+use crate::maps::wire::{
     Announce, Checksums, Compare, Compared, Confirm, Fetch, Fetched, GetLimits, Greet, Greeting, Instance,
     Limits, LookUp, Push, Receipt,
 };
@@ -52,13 +52,13 @@ impl Replicator {
         }
 
         // If this copy comes from an old file, a pull from a more recent copy shows which entries have been removed.
-        let is_outdated = profile.history.outdated_before(&peer.history, map.replica.retention()).is_some();
+        let is_outdated = profile.history.outdated_before(&peer.history, map.local_map.retention()).is_some();
         if is_outdated && type_mismatch.is_none() {
             map.pull_later(&from);
         }
 
         let since = profile.expired_before.max(peer.expired_before);
-        let checksum = map.replica.contents().checksum_within(since, Cutoffs::default());
+        let checksum = map.local_map.contents().checksum_within(since, Cutoffs::default());
         let holders = if request.wants_holders { map.list_holders(peer.max_message) } else { Vec::new() };
         Some(Greeting { profile, checksum, holders })
     }
@@ -81,7 +81,7 @@ impl Replicator {
         cutoffs: Cutoffs,
     ) -> ResponseActFuture<Self, Option<Fetched>> {
         // The request refers to the copy that the peer has greeted, not to a copy that was opened since.
-        let map = self.find(&request.name).filter(|map| map.replica.map_id == request.opening);
+        let map = self.find(&request.name).filter(|map| map.local_map.map_id == request.opening);
         self.respond_with_page(map, move |map| map?.build_page(&request, cutoffs))
     }
 
@@ -105,7 +105,7 @@ impl Replicator {
     pub(super) fn on_look_up(&self, request: &LookUp) -> Option<Vec<Write>> {
         let map = self.find(&request.name).filter(|map| map.is_filled())?;
         let keys = request.keys.iter().take(MAX_LOOKUP_KEYS);
-        let writes = map.replica.peek(|entries| keys.filter_map(|key| entries.get(key)).collect());
+        let writes = map.local_map.peek(|entries| keys.filter_map(|key| entries.get(key)).collect());
         Some(writes)
     }
 
@@ -135,7 +135,7 @@ impl Replicator {
     pub(super) fn on_pull(&self, from: Option<NodeId>, request: Pull) -> ResponseActFuture<Self, Pulled> {
         // Version 0.1.2 pulls only from the first holder that responds. So a copy must not serve pages while
         // it is still being filled.
-        let map = self.find(&request.name).filter(|map| map.replica.is_open());
+        let map = self.find(&request.name).filter(|map| map.local_map.is_open());
         self.respond_with_page(map, move |map| match map {
             Some(map) => map.build_legacy_page(from.as_ref(), &request),
             None => Pulled::Unknown,
@@ -155,8 +155,8 @@ impl Replicator {
             }
         }
         // A request that repeats a name must not cause several pulls.
-        sort_by_key(&mut maps, |(map, _)| map.replica.map_id);
-        maps.dedup_by_key(|(map, _)| map.replica.map_id);
+        sort_by_key(&mut maps, |(map, _)| map.local_map.map_id);
+        maps.dedup_by_key(|(map, _)| map.local_map.map_id);
 
         Box::pin(fut::wrap_future(async move {
             let mut taken_maps = Vec::new();
@@ -168,7 +168,7 @@ impl Replicator {
                 }
             }
             // If this node is also leaving, it may already have handed off its own copy.
-            taken_maps.iter().filter(|map| !map.replica.is_ending()).map(|map| map.name()).collect()
+            taken_maps.iter().filter(|map| !map.local_map.is_ending()).map(|map| map.name()).collect()
         }))
     }
 
@@ -184,7 +184,7 @@ impl Replicator {
         Box::pin(fut::wrap_future(async move {
             let _guard = page_lock.lock().await;
             tokio::task::yield_now().await;
-            let open_map = map.as_deref().filter(|map| !map.replica.is_closed());
+            let open_map = map.as_deref().filter(|map| !map.local_map.is_closed());
             build_response(open_map)
         }))
     }
@@ -200,7 +200,7 @@ impl Handler<Export> for Replicator {
     type Result = MessageResult<Export>;
 
     fn handle(&mut self, _: Export, _: &mut Context<Self>) -> Self::Result {
-        let open_maps = self.maps().into_iter().filter(|map| map.replica.is_open());
+        let open_maps = self.maps().into_iter().filter(|map| map.local_map.is_open());
         let checksums: Checksums = open_maps.map(|map| (map.name(), map.checksum())).collect();
 
         let mut bytes = Vec::new();
@@ -255,14 +255,14 @@ impl Replication {
     /// Returns the page that a peer has requested, or `None` if this copy's history has changed since the greeting.
     fn build_page(&self, request: &Fetch, cutoffs: Cutoffs) -> Option<Fetched> {
         // Entries from an old file that arrived after the greeting must not be mistaken for confirmed entries.
-        if self.replica.contents().history.gap != request.gap {
+        if self.local_map.contents().history.gap != request.gap {
             return None;
         }
 
         let peer_max_message = usize::try_from(request.max_message).unwrap_or(usize::MAX);
         let max_bytes = self.max_page_size(peer_max_message);
         let after = request.after.as_deref();
-        let mut page = self.replica.update(|contents, _| {
+        let mut page = self.local_map.update(|contents, _| {
             contents.page_within(request.since, cutoffs, &request.digest, after, max_bytes)
         });
 
@@ -279,8 +279,8 @@ impl Replication {
 
     /// Returns the page that a peer of version 0.1.2 has requested.
     fn build_legacy_page(&self, from: Option<&NodeId>, request: &Pull) -> Pulled {
-        if let Some(why) = self.replica.type_mismatch(&request.types) {
-            return Pulled::OtherTypes(self.replica.fingerprint, why);
+        if let Some(why) = self.local_map.type_mismatch(&request.types) {
+            return Pulled::OtherTypes(self.local_map.fingerprint, why);
         }
         if let Some(from) = from {
             self.track_holder(from);
@@ -288,16 +288,16 @@ impl Replication {
 
         let max_bytes = self.max_page_size(usize::MAX);
         let after = request.after.as_deref();
-        let page = self.replica.update(|contents, _| {
+        let page = self.local_map.update(|contents, _| {
             // Leave out the unverified entries from an old file, which version 0.1.2 would treat as confirmed.
             let since = contents.history.gap.map_or(0, |gap| gap.provisional_before);
             contents.page_within(since, Cutoffs::default(), &request.digest, after, max_bytes)
         });
-        Pulled::Page(self.replica.fingerprint, page)
+        Pulled::Page(self.local_map.fingerprint, page)
     }
 
     fn confirms_when_saved(&self) -> bool {
-        self.replica.options.confirms_when_saved && self.file.get().is_some()
+        self.local_map.options.confirms_when_saved && self.file.get().is_some()
     }
 
     /// Returns `receipt` once the map is saved. A node whose disk fails appears unresponsive instead, so that
@@ -313,13 +313,13 @@ impl Replication {
     }
 
     fn checksum(&self) -> u64 {
-        self.replica.update(|contents, _| contents.map.checksum())
+        self.local_map.update(|contents, _| contents.map.checksum())
     }
 
     /// Checks that the peer `from`, which has sent writes for this map, uses compatible key and value types.
     /// If so, tracks the peer as a holder.
     fn check_writer(&self, from: &NodeId, fingerprint: u32) -> Result<(), MissingReason> {
-        let has_same_types = fingerprint == self.replica.fingerprint;
+        let has_same_types = fingerprint == self.local_map.fingerprint;
         let is_compatible =
             if has_same_types { Some(true) } else { self.holders.borrow().are_types_compatible(fingerprint) };
 
@@ -344,7 +344,7 @@ impl Replication {
     async fn take_over(&self, from: &NodeId) -> Receipt {
         let Some(result) = self.unless_closed(self.pull(from)).await else { return Receipt::NotOpen };
         match result {
-            Ok(()) if self.replica.is_ending() => Receipt::MergedButLeaving,
+            Ok(()) if self.local_map.is_ending() => Receipt::MergedButLeaving,
             Ok(()) => Receipt::Merged,
             Err(PullError::Refused(reason)) => Receipt::Refused(reason),
             Err(PullError::OtherTypes { .. }) => Receipt::Refused(MissingReason::OtherTypes),

@@ -1,6 +1,6 @@
 //! Fetches a peer's entries page by page, with limits on the total size and on the time without progress.
 //!
-//! A transfer can also verify [*provisional*](super::history) entries. Those were restored from a file that is so
+//! A transfer can also verify [*provisional*](crate::maps::history) entries. Those were restored from a file that is so
 //! old that peers may have removed them in the meantime.
 
 use std::collections::BTreeMap;
@@ -12,10 +12,10 @@ use memberlist_protocol::sync::lww_map::eviction::Cutoffs;
 use memberlist_protocol::sync::lww_map::{Digest, Key, Page, Write};
 use tokio::task::yield_now;
 
-use super::budget::Writer;
 use super::replication::{MAX_PAGE_BYTES, Replication};
-use super::wire::Fetched;
-use super::writes::{DEFAULT_TIME, Merged};
+use crate::maps::local_map::budget::Writer;
+use crate::maps::local_map::writes::{DEFAULT_TIME, Merged};
+use crate::maps::wire::Fetched;
 use crate::metrics::DropReason;
 use crate::public_types::{AskError, Cause, MissingReason, NotSent};
 use crate::runtime::slices::drop_in_background;
@@ -91,7 +91,7 @@ impl Replication {
         fetch_page: impl AsyncFn(Digest, Option<Vec<u8>>) -> Result<Fetched, PullError>,
     ) -> Result<PeerKeys, PullError> {
         let digest = self.digest_for(from, transfer);
-        let gap_at_start = self.replica.contents().history.gap;
+        let gap_at_start = self.local_map.contents().history.gap;
 
         let mut remaining_bytes = self.max_transfer_size();
         let mut last_progress = now();
@@ -108,7 +108,7 @@ impl Replication {
             }
 
             // A concurrent pull may have dropped the provisional entries, which this peer still has.
-            let has_history_changed = self.replica.contents().history.gap != gap_at_start;
+            let has_history_changed = self.local_map.contents().history.gap != gap_at_start;
             let is_dropping_provisional = Rc::strong_count(&self.provisional_sweeps) > 1;
             if has_history_changed || is_dropping_provisional {
                 return Err(PullError::Interrupted);
@@ -150,19 +150,19 @@ impl Replication {
         let max_message = self.node.shared.max_message().min(peer_max_message);
         // The digest may use at most a quarter of a message.
         let max_buckets = max_message / 4 / BUCKET_BYTES;
-        self.replica
+        self.local_map
             .update(|contents, _| contents.digest_within(transfer.since, transfer.cutoffs, max_buckets))
     }
 
     fn max_transfer_size(&self) -> usize {
         // A node of version 0.1.2 also sends its expired writes, and may hold twice `max_shared_state`.
-        let max_map_size = self.replica.limit(Writer::Peer).max(self.node.core.config.max_shared_state);
+        let max_map_size = self.local_map.limit(Writer::Peer).max(self.node.core.config.max_shared_state);
         max_map_size.saturating_mul(MAX_TRANSFER_FACTOR).saturating_add(TRANSFER_ALLOWANCE)
     }
 
     /// Merges the writes of one page. The peer has omitted `oversized` further writes, which count as refused.
     fn merge_page(&self, from: &NodeId, transfer: &Transfer, writes: Vec<Write>, oversized: u16) -> Merged {
-        let mut merged = self.replica.merge(writes, transfer.trusts_timestamps);
+        let mut merged = self.local_map.merge(writes, transfer.trusts_timestamps);
         merged.oversized += usize::from(oversized);
         // Writes that have expired on this node do not count as refused.
         merged.expired = 0;
@@ -187,7 +187,7 @@ impl Replication {
 
         if dropped > 0 {
             self.node.core.counters.count_drops(DropReason::ExpiredWrite, dropped);
-            let name = &*self.replica.name;
+            let name = &*self.local_map.name;
             let peer = logs::node(from);
             let line = LogLine::MapOutdated.of(self.subject());
             log!(
@@ -210,12 +210,12 @@ impl Replication {
         let mut dropped = 0;
         let mut cursor = None;
         loop {
-            cursor = self.replica.update(|contents, _| {
+            cursor = self.local_map.update(|contents, _| {
                 let Page { mut writes, next } =
                     contents.map.page(&Digest::default(), cursor.as_deref(), MAX_PAGE_BYTES);
                 writes.retain(is_unconfirmed);
                 dropped += writes.iter().filter(|write| write.value().is_some()).count();
-                self.replica.with_accounting(contents, |contents| {
+                self.local_map.with_accounting(contents, |contents| {
                     for write in &writes {
                         contents.forget(write);
                     }

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 /// Records the periods during which a copy of a map may have missed key removals. Times are microseconds
 /// since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct History {
+pub(crate) struct History {
     /// The time at which this copy's history begins. This is the creation time of the oldest copy that this
     /// copy has synced from. Removals before that time are unknown to this copy.
     pub(super) origin: u64,
@@ -30,7 +30,7 @@ pub(super) struct History {
 /// A period during which a copy of a map was offline and missed all writes. A gap is recorded only if it is
 /// longer than the tombstone retention period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Gap {
+pub(crate) struct Gap {
     /// The time until which the copy exchanged all writes with the other holders.
     pub(super) last_sync: u64,
     /// The cutoff time for provisional writes. While this copy was offline, peers may have removed the keys

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use super::replicas::Replicas;
+use super::local_maps::LocalMaps;
 use crate::context::{NodeLocal, NodeShared};
 use crate::joining::JoiningNode;
 use crate::messaging::context::MessagingNode;
@@ -17,5 +17,5 @@ pub(crate) struct MapsNode {
     pub(crate) messaging: Arc<MessagingNode>,
     pub(crate) joining: Arc<JoiningNode>,
     /// The open maps, which Replicator shares with the handles of the application.
-    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) local_maps: Arc<LocalMaps>,
 }

@@ -1,4 +1,4 @@
-//! The open maps of a node, and the requests that map handles send to the Replicator actor. A [`Replica`] is this
+//! The open maps of a node, and the requests that map handles send to the Replicator actor. A [`LocalMap`] is this
 //! node's copy of one map.
 
 use std::collections::BTreeMap;
@@ -12,9 +12,9 @@ use memberlist_protocol::sync::lww_map::Write;
 use memberlist_protocol::wire::schema::Schema;
 use tokio::sync::oneshot;
 
-use super::contents::Phase;
-use super::options::MapOptions;
-use super::replica::{Common, Replica};
+use super::local_map::contents::Phase;
+use super::local_map::options::MapOptions;
+use super::local_map::{Common, LocalMap};
 use crate::context::actor_messages::ToReplicator;
 use crate::messaging::context::MessagingNode;
 use crate::metrics::MapMetrics;
@@ -23,7 +23,7 @@ use crate::public_types::{FlushReport, SendError, ShareError, SyncState};
 use crate::runtime::Reply;
 
 /// Maximum number of open maps, sets, cells and counters.
-const MAX_REPLICAS: usize = 256;
+const MAX_MAPS: usize = 256;
 
 /// Maximum length of a map's name, in bytes.
 const MAX_NAME_LEN: usize = 64;
@@ -32,9 +32,9 @@ const MAX_NAME_LEN: usize = 64;
 /// Replicator panics before it replies.
 const MAX_ATTEMPTS: usize = 3;
 
-pub(crate) struct Replicas {
+pub(crate) struct LocalMaps {
     common: Arc<Common>,
-    by_name: Mutex<SortedMap<Name, Arc<Replica>>>,
+    by_name: Mutex<SortedMap<Name, Arc<LocalMap>>>,
 }
 
 /// A guard that makes all maps refuse writes until it is dropped.
@@ -48,7 +48,7 @@ impl Drop for WritesRefused<'_> {
     }
 }
 
-impl Replicas {
+impl LocalMaps {
     pub(crate) fn new(node: Arc<MessagingNode>, clock: Arc<dyn Network>) -> Self {
         let common = Common {
             node,
@@ -68,7 +68,7 @@ impl Replicas {
         name: &str,
         types: Schema,
         options: Option<MapOptions>,
-    ) -> Result<Arc<Replica>, ShareError> {
+    ) -> Result<Arc<LocalMap>, ShareError> {
         if name.is_empty() || name.len() > MAX_NAME_LEN {
             return Err(ShareError::Name { len: name.len(), max: MAX_NAME_LEN });
         }
@@ -86,20 +86,20 @@ impl Replicas {
         name: &str,
         types: &Schema,
         options: Option<&MapOptions>,
-    ) -> Result<Arc<Replica>, ShareError> {
+    ) -> Result<Arc<LocalMap>, ShareError> {
         loop {
-            let replica = self.find_or_add(name, types, options)?;
-            let mut status = replica.status.follow();
+            let local_map = self.find_or_add(name, types, options)?;
+            let mut status = local_map.status.follow();
             // A copy that is being closed must release the name before a new copy can be added.
-            if replica.contents().phase != Phase::Running {
+            if local_map.contents().phase != Phase::Running {
                 let _ = status.until(|status| status.is_closed).await;
                 continue;
             }
 
-            if replica.types != *types {
+            if local_map.types != *types {
                 return Err(ShareError::Taken);
             }
-            if options.is_some_and(|options| *options != replica.options) {
+            if options.is_some_and(|options| *options != local_map.options) {
                 return Err(ShareError::Options(
                     "the name is already open on this node with different options",
                 ));
@@ -108,7 +108,7 @@ impl Replicas {
             let _ = status.until(|status| status.opened.is_some()).await;
             let opened = status.borrow().opened.clone();
             return match opened {
-                Some(Ok(())) => Ok(replica),
+                Some(Ok(())) => Ok(local_map),
                 Some(Err(error)) => Err(error),
                 None => Err(ShareError::Closed),
             };
@@ -120,23 +120,23 @@ impl Replicas {
         name: &str,
         types: &Schema,
         options: Option<&MapOptions>,
-    ) -> Result<Arc<Replica>, ShareError> {
+    ) -> Result<Arc<LocalMap>, ShareError> {
         let mut by_name = lock(&self.by_name);
-        if let Some(replica) = by_name.get(name) {
-            return Ok(replica.clone());
+        if let Some(local_map) = by_name.get(name) {
+            return Ok(local_map.clone());
         }
-        if by_name.len() == MAX_REPLICAS {
-            return Err(ShareError::TooMany(MAX_REPLICAS));
+        if by_name.len() == MAX_MAPS {
+            return Err(ShareError::TooMany(MAX_MAPS));
         }
 
         let options = options.cloned().unwrap_or_else(MapOptions::pooled);
-        let replica = Arc::new(Replica::new(self.common.clone(), name, types.clone(), options));
-        by_name.insert(replica.name.clone(), replica.clone());
-        replica.schedule();
-        Ok(replica)
+        let local_map = Arc::new(LocalMap::new(self.common.clone(), name, types.clone(), options));
+        by_name.insert(local_map.name.clone(), local_map.clone());
+        local_map.schedule();
+        Ok(local_map)
     }
 
-    pub(super) fn all(&self) -> Vec<Arc<Replica>> {
+    pub(super) fn all(&self) -> Vec<Arc<LocalMap>> {
         lock(&self.by_name).values().cloned().collect()
     }
 
@@ -144,21 +144,21 @@ impl Replicas {
     /// that is still starting could spend the whole shutdown period waiting for a map to open.
     pub(crate) fn begin_shutdown(&self) {
         self.common.is_shutting_down.store(true, SeqCst);
-        for replica in &self.all() {
-            replica.schedule();
+        for local_map in &self.all() {
+            local_map.schedule();
         }
     }
 
     /// Closes this node's copy of a map and frees its memory, so that the name can be opened again.
-    pub(super) fn remove(&self, replica: &Replica) {
-        lock(&self.by_name).retain(|_, other| other.map_id != replica.map_id);
-        replica.free();
+    pub(super) fn remove(&self, local_map: &LocalMap) {
+        lock(&self.by_name).retain(|_, other| other.map_id != local_map.map_id);
+        local_map.free();
         // Replicator forgets the closed map in its next turn.
-        replica.schedule();
+        local_map.schedule();
     }
 
     pub(crate) fn metrics(&self) -> BTreeMap<Name, MapMetrics> {
-        btree_map(self.all().iter().map(|replica| (replica.name.clone(), replica.metrics())))
+        btree_map(self.all().iter().map(|local_map| (local_map.name.clone(), local_map.metrics())))
     }
 
     /// Disables local writes, and hands off all maps to other members. Returns a guard and a list of map
@@ -167,8 +167,8 @@ impl Replicas {
         self.common.leaves_in_progress.fetch_add(1, SeqCst);
         let guard = WritesRefused { common: &self.common };
 
-        let replicas = self.all();
-        if replicas.is_empty() {
+        let local_maps = self.all();
+        if local_maps.is_empty() {
             return (guard, Vec::new());
         }
 
@@ -176,13 +176,13 @@ impl Replicas {
         let lost_names = match response {
             Some(lost_names) => lost_names,
             // Without a response, no handoff is confirmed.
-            None => replicas.iter().map(|replica| replica.name.to_string()).collect(),
+            None => local_maps.iter().map(|local_map| local_map.name.to_string()).collect(),
         };
         (guard, lost_names)
     }
 }
 
-impl Replica {
+impl LocalMap {
     pub(crate) async fn flush(&self, timeout: Duration) -> FlushReport {
         let report =
             request(self.node(), |reply| ToReplicator::Flush { map_id: self.map_id, timeout, reply }).await;

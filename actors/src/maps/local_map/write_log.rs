@@ -18,7 +18,7 @@ const SPARE_CAPACITY: usize = 256;
 /// A log of the keys that this node has written to a map. Positions in the log count writes, so position `n`
 /// follows the first `n` writes.
 #[derive(Default)]
-pub(super) struct WriteLog {
+pub(crate) struct WriteLog {
     /// The written keys, each with the log position that follows its write.
     keys: VecDeque<(u64, Key)>,
     start: u64,
@@ -30,22 +30,22 @@ pub(super) struct WriteLog {
 impl WriteLog {
     /// Returns the oldest log position that is still available. The log contains every write from that
     /// position onwards.
-    pub(super) fn start(&self) -> u64 {
+    pub(crate) fn start(&self) -> u64 {
         self.start
     }
 
-    pub(super) fn end(&self) -> u64 {
+    pub(crate) fn end(&self) -> u64 {
         self.end
     }
 
-    pub(super) fn positions(&self) -> Range<u64> {
+    pub(crate) fn positions(&self) -> Range<u64> {
         self.start..self.end
     }
 
     /// Appends a written key. If the log grows larger than the map, the oldest keys are dropped. A peer may
     /// still need the dropped keys. That peer then compares its whole copy of the map with this node's copy,
     /// which is faster than replaying such a long log.
-    pub(super) fn push(&mut self, key: Key, map: &LwwMap) {
+    pub(crate) fn push(&mut self, key: Key, map: &LwwMap) {
         self.end += 1;
         match self.keys.back_mut() {
             // Consecutive writes to one key share an entry.
@@ -65,20 +65,20 @@ impl WriteLog {
 
     /// Advances the log position without recording which keys were written. To obtain the new writes, a peer
     /// must then compare its whole copy of the map with this node's copy.
-    pub(super) fn push_unlisted(&mut self) {
+    pub(crate) fn push_unlisted(&mut self) {
         self.trim(self.end);
         self.end += 1;
         self.start = self.end;
     }
 
     /// Returns the keys written from `position` onwards, each with the position after its write.
-    pub(super) fn since(&self, position: u64) -> impl Iterator<Item = &(u64, Key)> {
+    pub(crate) fn since(&self, position: u64) -> impl Iterator<Item = &(u64, Key)> {
         let first_index = self.keys.partition_point(|(position_after, _)| *position_after <= position);
         self.keys.range(first_index..)
     }
 
     /// Drops the writes before `position`.
-    pub(super) fn trim(&mut self, position: u64) {
+    pub(crate) fn trim(&mut self, position: u64) {
         while self.keys.front().is_some_and(|(position_after, _)| *position_after <= position) {
             self.pop();
         }

@@ -2,7 +2,7 @@
 //! Replicator actor merges writes from peers into it. The other nodes that have the map open are its *holders*.
 //!
 //! A removal leaves a *tombstone*. The copy's *expiry cutoff* is the time before which all of its writes have expired.
-//! Every [update](Replica::update) first removes expired writes, so some readers use it to get a current cutoff.
+//! Every [update](LocalMap::update) first removes expired writes, so some readers use it to get a current cutoff.
 
 use std::hash::Hasher;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
@@ -18,8 +18,8 @@ use memberlist_protocol::wire::schema::{Schema, Shape};
 use siphasher::sip::SipHasher13;
 use tokio::sync::broadcast;
 
-use super::contents::{Contents, Phase};
-use super::options::MapOptions;
+use self::contents::{Contents, Phase};
+pub use self::options::MapOptions;
 use crate::context::actor_messages::ToReplicator;
 use crate::messaging::context::MessagingNode;
 use crate::metrics::MapMetrics;
@@ -27,6 +27,12 @@ use crate::network::Network;
 use crate::public_types::{MapEvent, ShareError, Stopped, SyncState};
 use crate::runtime::slices::let_waiters_lock;
 use crate::runtime::{Follower, Latest, LogLine, log};
+
+pub(super) mod budget;
+pub(super) mod contents;
+pub(super) mod options;
+mod write_log;
+pub(super) mod writes;
 
 /// Maximum tolerated difference between two nodes' clocks, in microseconds. A timestamp further in the future
 /// indicates a wrong clock.
@@ -66,7 +72,7 @@ pub(crate) struct Status {
     pub(crate) is_closed: bool,
 }
 
-pub(crate) struct Replica {
+pub(crate) struct LocalMap {
     /// The id of this copy within the node. A map that is closed and reopened gets a new id.
     pub(super) map_id: u64,
     pub(crate) name: Name,
@@ -106,7 +112,7 @@ pub(crate) struct Replica {
     is_scheduled: AtomicBool,
 }
 
-impl Replica {
+impl LocalMap {
     pub(super) fn new(common: Arc<Common>, name: &str, types: Schema, options: MapOptions) -> Self {
         let fingerprint = fingerprint(&types);
         let map = match options.eviction {

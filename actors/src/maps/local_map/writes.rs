@@ -11,7 +11,7 @@ use memberlist_protocol::sync::lww_map::{Applied, Digest, LwwMap, NoRoom, OVERHE
 use super::budget::Writer;
 use super::contents::{Contents, Phase};
 use super::options::Budget;
-use super::replica::{MAX_CLOCK_SKEW, Replica};
+use super::{LocalMap, MAX_CLOCK_SKEW};
 use crate::metrics::DropReason;
 use crate::public_types::{MissingReason, SendError, ShareError};
 use crate::runtime::slices::let_waiters_lock;
@@ -30,22 +30,22 @@ const READ_PAGE_BYTES: usize = 1 << 20;
 const MAX_FUTURE: u64 = MAX_CLOCK_SKEW * 24 * 365 * 1000;
 
 /// The timestamp of a default value. Every other write is later, on nodes of any version.
-pub(super) const DEFAULT_TIME: u64 = 0;
+pub(crate) const DEFAULT_TIME: u64 = 0;
 
 /// The outcome of merging a peer's writes. Each field counts writes.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Merged {
-    pub(super) new: usize,
-    pub(super) without_room: usize,
-    pub(super) oversized: usize,
+pub(crate) struct Merged {
+    pub(crate) new: usize,
+    pub(crate) without_room: usize,
+    pub(crate) oversized: usize,
     /// Writes whose timestamps are too far in the future. A later repair fetches them again.
-    pub(super) deferred: usize,
-    pub(super) expired: usize,
+    pub(crate) deferred: usize,
+    pub(crate) expired: usize,
 }
 
 impl Merged {
     /// Returns one reason why writes were refused, or `None` if no write was refused.
-    pub(super) fn refusal(&self) -> Option<MissingReason> {
+    pub(crate) fn refusal(&self) -> Option<MissingReason> {
         if self.without_room > 0 {
             Some(MissingReason::Full)
         } else if self.oversized > 0 {
@@ -60,7 +60,7 @@ impl Merged {
     }
 }
 
-impl Replica {
+impl LocalMap {
     /// Calls `new_value` with the current map, and stores the result under `key`. If the result is `None`, the
     /// key is removed.
     pub(crate) fn write(
@@ -245,7 +245,7 @@ impl Replica {
     /// A write is deferred if its timestamp is too far in the future. There are two exceptions:
     /// `trusts_timestamps` is set, or this copy already has the key. The second exception lets removals take
     /// effect on a node whose clock is behind.
-    pub(super) fn merge(&self, writes: Vec<Write>, trusts_timestamps: bool) -> Merged {
+    pub(crate) fn merge(&self, writes: Vec<Write>, trusts_timestamps: bool) -> Merged {
         let trusts_timestamps = trusts_timestamps || self.options.accepts_future_writes;
         let mut merged = Merged::default();
         self.update(|contents, now| {

@@ -22,7 +22,7 @@ const DEFAULT_MAX_BYTES: usize = 80 << 20;
 
 /// The size from which a persistent map has a journal, in bytes. After a crash, version 0.1.3 would miss the
 /// journal's changes, so the maps that it could rewrite quickly stay below this size.
-pub(super) const DEFAULT_JOURNAL_FROM: usize = 1 << 20;
+pub(crate) const DEFAULT_JOURNAL_FROM: usize = 1 << 20;
 
 /// Options for [`Cluster::shared_map_with`](crate::Cluster::shared_map_with), and for sets, cells and
 /// counters. The options apply only to this node's copy, so they can be changed in a rolling deploy.
@@ -37,9 +37,9 @@ pub(super) const DEFAULT_JOURNAL_FROM: usize = 1 << 20;
 #[must_use]
 pub struct MapOptions {
     pub(crate) ttl: Option<Duration>,
-    pub(super) budget: Budget,
-    pub(super) file: Option<File>,
-    pub(super) allows_other_types: bool,
+    pub(crate) budget: Budget,
+    pub(crate) file: Option<File>,
+    pub(crate) allows_other_types: bool,
     /// Whether a peer's write to an unknown key is accepted even if it is dated more than an hour in the future.
     pub(crate) accepts_future_writes: bool,
     /// If set, the map evicts entries instead of refusing writes. It must have a TTL and its own budget.
@@ -54,7 +54,7 @@ pub struct MapOptions {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Budget {
+pub(crate) enum Budget {
     /// The map has its own memory limit, in bytes.
     Own(usize),
     /// The map shares the `max_shared_state` limit with other maps. Its size is measured as the bytes of its
@@ -63,7 +63,7 @@ pub(super) enum Budget {
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum File {
+pub(crate) enum File {
     Disk(PathBuf),
     /// A store, and the name of the file in it.
     #[cfg(feature = "testing")]
@@ -204,7 +204,7 @@ impl MapOptions {
         Ok(())
     }
 
-    pub(super) fn has_own_budget(&self) -> bool {
+    pub(crate) fn has_own_budget(&self) -> bool {
         self.budget != Budget::Pooled
     }
 }
@@ -220,7 +220,7 @@ impl Default for MapOptions {
 }
 
 impl File {
-    pub(super) fn open(&self) -> io::Result<MapStore> {
+    pub(crate) fn open(&self) -> io::Result<MapStore> {
         match self {
             Self::Disk(path) => MapStore::on_disk(path.clone()),
             #[cfg(feature = "testing")]

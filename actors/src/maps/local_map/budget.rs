@@ -9,26 +9,26 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use memberlist_protocol::sync::lww_map::{Applied, LwwMap, NoRoom, Room, Write};
 
+use super::LocalMap;
 use super::contents::Contents;
 use super::options::Budget;
-use super::replica::Replica;
 
-/// The origin of a write, which determines its [limit](Replica::limit).
+/// The origin of a write, which determines its [limit](LocalMap::limit).
 #[derive(Clone, Copy)]
-pub(super) enum Writer {
+pub(crate) enum Writer {
     ThisNode,
     Peer,
 }
 
-impl Replica {
+impl LocalMap {
     /// Applies a write from a peer or a file to the map if the result fits into the map's memory budget.
-    pub(super) fn apply(&self, contents: &mut Contents, write: Write) -> Result<Applied, NoRoom> {
+    pub(crate) fn apply(&self, contents: &mut Contents, write: Write) -> Result<Applied, NoRoom> {
         let room = self.room(contents, Writer::Peer);
         self.with_accounting(contents, |contents| contents.apply(write, room))
     }
 
     /// Returns by how much a write from `writer` may grow the map.
-    pub(super) fn room(&self, contents: &Contents, writer: Writer) -> Room {
+    pub(crate) fn room(&self, contents: &Contents, writer: Writer) -> Room {
         // An evicting map drops other entries afterwards, but a single write must not displace most of them.
         if self.options.eviction.is_some() {
             return Room::Memory(self.budget() / 4);
@@ -41,7 +41,7 @@ impl Replica {
     ///
     /// Concurrent writes on several nodes can together exceed the budget, and the copies must still converge.
     /// The limit is therefore higher for writes from peers than for local writes.
-    pub(super) fn limit(&self, writer: Writer) -> usize {
+    pub(crate) fn limit(&self, writer: Writer) -> usize {
         match (writer, self.options.budget) {
             (Writer::ThisNode, _) => self.budget(),
             (Writer::Peer, Budget::Own(max)) => max.saturating_add(max / 4),
@@ -49,7 +49,7 @@ impl Replica {
         }
     }
 
-    pub(super) fn budget(&self) -> usize {
+    pub(crate) fn budget(&self) -> usize {
         match self.options.budget {
             Budget::Own(max) => max,
             Budget::Pooled => self.node().core.config.max_shared_state,
@@ -57,11 +57,11 @@ impl Replica {
     }
 
     /// Returns the size of `map` in the measure of this map's budget, in bytes.
-    pub(super) fn budgeted_size(&self, map: &LwwMap) -> usize {
+    pub(crate) fn budgeted_size(&self, map: &LwwMap) -> usize {
         if self.options.has_own_budget() { map.memory() } else { map.size() }
     }
 
-    pub(super) fn budget_used(&self, contents: &Contents) -> usize {
+    pub(crate) fn budget_used(&self, contents: &Contents) -> usize {
         match self.options.budget {
             Budget::Own(_) => contents.map.memory(),
             Budget::Pooled => self.common.pooled_bytes.load(Relaxed),
@@ -69,14 +69,14 @@ impl Replica {
     }
 
     /// Returns the bytes of the budget that are in use and that the map cannot free without a loss.
-    pub(super) fn budget_needed(&self, contents: &Contents) -> usize {
+    pub(crate) fn budget_needed(&self, contents: &Contents) -> usize {
         // Only an evicting map has protected memory. Any other map needs all of its entries.
         contents.map.protected_memory().unwrap_or_else(|| self.budget_used(contents))
     }
 
     /// Runs `change` on the map's contents, and then evicts entries if necessary. If the budget is pooled, also
     /// updates the total byte and tombstone counts of the pool.
-    pub(super) fn with_accounting<R>(
+    pub(crate) fn with_accounting<R>(
         &self,
         contents: &mut Contents,
         change: impl FnOnce(&mut Contents) -> R,

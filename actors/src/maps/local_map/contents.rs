@@ -11,8 +11,8 @@ use memberlist_protocol::sync::lww_map::eviction::Cutoffs;
 use memberlist_protocol::sync::lww_map::{Applied, Digest, Key, LwwMap, NoRoom, OVERHEAD, Page, Room, Write};
 use tokio::sync::broadcast;
 
-use super::history::History;
 use super::write_log::WriteLog;
+use crate::maps::history::History;
 use crate::public_types::MapEvent;
 use crate::runtime::slices::drop_in_background;
 
@@ -22,17 +22,17 @@ const MAX_EVENTS: usize = 1024;
 /// The number of unsaved keys that are tracked in addition to the number of entries.
 const EXTRA_UNSAVED_KEYS: usize = 1024;
 
-pub(super) struct Contents {
-    pub(super) map: LwwMap,
-    pub(super) log: WriteLog,
-    pub(super) history: History,
+pub(crate) struct Contents {
+    pub(crate) map: LwwMap,
+    pub(crate) log: WriteLog,
+    pub(crate) history: History,
     /// A counter that is incremented by every change that must be saved to the map's file.
-    pub(super) revision: u64,
+    pub(crate) revision: u64,
     /// A counter that is incremented by every change that is visible to readers.
-    pub(super) visible_changes: u64,
-    pub(super) phase: Phase,
+    pub(crate) visible_changes: u64,
+    pub(crate) phase: Phase,
     /// Whether the last update has left expired entries or tombstones for later.
-    pub(super) has_expiry_backlog: bool,
+    pub(crate) has_expiry_backlog: bool,
     /// The keys that have changed since the last save, or `None` if the next save must write all entries.
     unsaved_keys: Option<Vec<Key>>,
     /// The channel for change events. It is created when the application first subscribes.
@@ -40,7 +40,7 @@ pub(super) struct Contents {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(crate) enum Phase {
     Running,
     /// The map is being handed off to another member, and local writes are rejected.
     Closing,
@@ -48,7 +48,7 @@ pub(super) enum Phase {
 }
 
 impl Contents {
-    pub(super) fn new(map: LwwMap, origin: u64) -> Self {
+    pub(crate) fn new(map: LwwMap, origin: u64) -> Self {
         Self {
             map,
             log: WriteLog::default(),
@@ -63,7 +63,7 @@ impl Contents {
     }
 
     /// Frees all memory, and closes the event channel.
-    pub(super) fn close(&mut self) {
+    pub(crate) fn close(&mut self) {
         let len = self.map.len() + self.map.tombstones();
         let collections = (take(&mut self.map), take(&mut self.log), self.unsaved_keys.take());
         drop_in_background(collections, len);
@@ -72,7 +72,7 @@ impl Contents {
         self.events = None;
     }
 
-    pub(super) fn subscribe(&mut self) -> broadcast::Receiver<MapEvent<Key>> {
+    pub(crate) fn subscribe(&mut self) -> broadcast::Receiver<MapEvent<Key>> {
         if self.phase == Phase::Closed {
             let (_, closed_receiver) = broadcast::channel(1);
             return closed_receiver;
@@ -81,7 +81,7 @@ impl Contents {
     }
 
     /// Stores a write from a peer or a file. Unlike [`set`](Self::set), this does not add it to the write log.
-    pub(super) fn apply(&mut self, write: Write, room: Room) -> Result<Applied, NoRoom> {
+    pub(crate) fn apply(&mut self, write: Write, room: Room) -> Result<Applied, NoRoom> {
         let key = self.needs_keys().then(|| write.shared_key());
         let applied = self.map.apply(write, room)?;
         self.record(applied, key);
@@ -89,7 +89,7 @@ impl Contents {
     }
 
     /// Stores a write of this node, and adds it to the write log.
-    pub(super) fn set(
+    pub(crate) fn set(
         &mut self,
         key: &[u8],
         value: Option<&[u8]>,
@@ -139,7 +139,7 @@ impl Contents {
 
     /// Returns the keys that have changed since the last call, or `None` if all entries must be saved. Further
     /// changes are tracked only if the map has a size of at least `journal_from` bytes.
-    pub(super) fn take_unsaved(&mut self, journal_from: usize) -> Option<Vec<Key>> {
+    pub(crate) fn take_unsaved(&mut self, journal_from: usize) -> Option<Vec<Key>> {
         let keys = self.unsaved_keys.take();
         if self.map.size() >= journal_from {
             self.unsaved_keys = Some(Vec::new());
@@ -148,12 +148,12 @@ impl Contents {
     }
 
     /// Evicts entries until the map fits into `budget`.
-    pub(super) fn evict(&mut self, budget: usize, now: u64) {
+    pub(crate) fn evict(&mut self, budget: usize, now: u64) {
         self.map.evict(budget, now, |_| self.visible_changes += 1);
     }
 
     /// Removes all writes with a timestamp earlier than `before`, and rejects such writes from then on.
-    pub(super) fn expire(&mut self, before: u64) {
+    pub(crate) fn expire(&mut self, before: u64) {
         self.map.expire_writes(before, |key| {
             self.visible_changes += 1;
             if let Some(events) = &self.events {
@@ -163,7 +163,7 @@ impl Contents {
     }
 
     /// Removes a write that was restored from an outdated file, without leaving a tombstone.
-    pub(super) fn forget(&mut self, write: &Write) {
+    pub(crate) fn forget(&mut self, write: &Write) {
         self.map.forget(write.key());
         // A journal cannot express a removal without a tombstone, so the next save must write all entries.
         self.unsaved_keys = None;
@@ -175,7 +175,7 @@ impl Contents {
         }
     }
 
-    pub(super) fn set_history(&mut self, history: History) {
+    pub(crate) fn set_history(&mut self, history: History) {
         if history != self.history {
             self.history = history;
             self.revision += 1;
@@ -186,14 +186,14 @@ impl Contents {
     ///
     /// If too many writes are older, for example because a peer has a much shorter TTL, the checksum includes
     /// them. The copies then appear to differ, and a repair transfers all newer writes.
-    pub(super) fn checksum_within(&self, since: u64, cutoffs: Cutoffs) -> u64 {
+    pub(crate) fn checksum_within(&self, since: u64, cutoffs: Cutoffs) -> u64 {
         let since = if self.map.is_quick_to_compare(since) { since } else { 0 };
         self.map.checksum_within(since, cutoffs)
     }
 
     /// Summarizes the writes from `since` and `cutoffs` onwards for a peer. If too many writes are older, returns
     /// the empty digest, which requests all of the peer's writes.
-    pub(super) fn digest_within(&self, since: u64, cutoffs: Cutoffs, max_buckets: usize) -> Digest {
+    pub(crate) fn digest_within(&self, since: u64, cutoffs: Cutoffs, max_buckets: usize) -> Digest {
         if self.map.is_quick_to_compare(since) {
             self.map.digest_within(since, cutoffs, max_buckets)
         } else {
@@ -203,7 +203,7 @@ impl Contents {
 
     /// Returns the next page of the writes from `since` and `cutoffs` onwards that differ from `peer_digest`. If
     /// too many writes are older, the digest is ignored, and all writes count as different.
-    pub(super) fn page_within(
+    pub(crate) fn page_within(
         &self,
         since: u64,
         cutoffs: Cutoffs,
@@ -220,7 +220,7 @@ impl Contents {
     ///
     /// The batch contains only the latest write for each key. Its size is at most `max_bytes`, unless it
     /// consists of a single larger write.
-    pub(super) fn batch(&self, start: u64, max_bytes: usize) -> (Vec<Write>, u64) {
+    pub(crate) fn batch(&self, start: u64, max_bytes: usize) -> (Vec<Write>, u64) {
         let mut writes = Vec::new();
         let mut bytes = 0;
         let mut end = start;
