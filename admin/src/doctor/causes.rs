@@ -67,6 +67,10 @@ impl Cause {
         let symptoms = merge(group.iter().flat_map(|located| &located.symptoms), now);
         let own_age = group.iter().filter_map(|located| located.finding.seconds).max();
         let seconds = own_age.or(symptoms.iter().filter_map(|symptom| symptom.seconds).max());
+
+        // The summary of a log line omits its fields, which the readers of `text` still get.
+        let log_line = group[0].symptoms.first().filter(|line| line.finding.text.starts_with(&finding.text));
+        let text = log_line.map_or(&finding.text, |line| &line.finding.text);
         Self {
             about: finding.about.clone(),
             severity: finding.about.severity(),
@@ -78,7 +82,7 @@ impl Cause {
             seconds,
             advice: finding.advice.clone().unwrap_or_else(|| finding.about.advice().to_owned()),
             at: node.clone(),
-            text: mention_other_nodes(&finding.text, &nodes[1..]),
+            text: mention_other_nodes(text, &nodes[1..]),
             symptoms: symptoms.into_iter().take(MAX_SYMPTOMS).map(Self::into_symptom).collect(),
             is_harmless: finding.is_harmless,
         }

@@ -92,6 +92,7 @@ mod tests {
 
         assert_eq!(causes.as_array().unwrap().len(), 1);
         assert_eq!(causes[0]["summary"], "n1: a save failed");
+        assert_eq!(causes[0]["text"], "a save failed name=a tries=1");
         let symptoms: Vec<_> =
             causes[0]["symptoms"].as_array().unwrap().iter().map(|line| &line["summary"]).collect();
         assert_eq!(symptoms, ["n1: a save failed name=a tries=1", "n1: a save failed name=b tries=1"]);
