@@ -14,7 +14,7 @@ pub(crate) fn all_commands(cli: &Cli) -> BTreeMap<String, String> {
     let mut pending = vec![String::new()];
     while let Some(command) = pending.pop() {
         let help = cli.print(&format!("{command} -h"));
-        for entry in entries(&help, "Commands:") {
+        for entry in command_entries(&help) {
             let name = entry.split(' ').next().unwrap();
             let names = [name].into_iter().chain(aliases(&entry)).filter(|name| *name != "help");
             pending.extend(names.map(|name| format!("{command} {name}")));
@@ -22,6 +22,13 @@ pub(crate) fn all_commands(cli: &Cli) -> BTreeMap<String, String> {
         found.insert(command, help);
     }
     found
+}
+
+/// Returns the entries of the subcommands, which may be divided into groups with headings of their own.
+fn command_entries(help: &str) -> Vec<String> {
+    let headings = help.lines().filter(|line| line.ends_with(':') && !line.starts_with(' '));
+    let groups = headings.take_while(|heading| !["Arguments:", "Options:"].contains(heading));
+    groups.flat_map(|heading| entries(help, heading)).collect()
 }
 
 /// Returns the entries under a heading, each on one line.
