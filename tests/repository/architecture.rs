@@ -76,6 +76,21 @@ backpressure  deadline  gate  overload  owner  progress  ticker  woken",
     ..NODE
 };
 
+const MAPS: Layers = Layers {
+    parent: &["maps"],
+    rows: "\
+replicator
+search  flushing
+pulling  saving
+pushing
+map_core
+handles  holders  context
+local_maps
+local_map  wire  legacy  job
+history",
+    ..NODE
+};
+
 const SERVICES: Layers = Layers {
     root_file: "services/src/lib.rs",
     parent: &[],
@@ -166,6 +181,11 @@ fn handlers_import_only_in_the_direction_of_a_message() {
 }
 
 #[test]
+fn parts_of_the_maps_import_only_from_lower_layers() {
+    assert_none(&MAPS.wrong_imports());
+}
+
+#[test]
 fn directories_of_the_services_import_only_from_lower_layers() {
     assert_none(&SERVICES.wrong_imports());
 }
@@ -180,7 +200,7 @@ fn services_name_the_layer_of_each_import() {
 #[test]
 fn layers_list_each_module_and_stand_in_the_architecture_document() {
     let text = read_to_string(root().join("ARCHITECTURE.md")).expect("the architecture");
-    for layers in [NODE, MEMBERSHIP, MESSAGING, HANDLERS, SERVICES] {
+    for layers in [NODE, MEMBERSHIP, MESSAGING, HANDLERS, MAPS, SERVICES] {
         let listed: BTreeSet<String> = layers.rows.split_whitespace().map(String::from).collect();
         assert_eq!(listed, layers.modules_on_disk(), "add a new module to this test and to ARCHITECTURE.md");
         assert!(text.contains(layers.rows), "ARCHITECTURE.md does not contain:\n{}", layers.rows);

@@ -5,9 +5,8 @@
 //! marked as *provisional*. They stay provisional in every copy that receives them. A comparison with a more
 //! recent copy decides whether they are kept or dropped.
 //!
-//! Provisional entries are never sent to a *holder* (another node that has the map open) whose copy is more up to
-//! date. Provisional entries become ordinary entries if no more up-to-date holder appears within another period of
-//! `dead_retention`.
+//! Provisional entries are never sent to a holder whose copy is more up to date. Provisional entries become ordinary
+//! entries if no more up-to-date holder appears within another period of `dead_retention`.
 //!
 //! Another holder counts as more up to date than the file only if its data has an unbroken history. That is,
 //! the holder's data must derive from a copy that already existed at the file's last sync. A node that

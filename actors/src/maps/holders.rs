@@ -1,9 +1,8 @@
-//! Tracks the *holders* of a map, which are the other members that have the map open. For each holder, this
-//! module records which of this node's writes the holder has received.
+//! Records which of this node's writes each holder has received.
 //!
-//! This node *pushes* its writes to each holder, in the order of its write log. If a holder misses some of them, it has
-//! a *gap*, which it can close only by *pulling* from this node. A *flush* waits until the holders have confirmed the
-//! writes. It skips a holder whose copy is not synced yet, so such a holder sends a *sync notice* when that changes.
+//! This node pushes its writes to each holder, in the order of its write log. If a holder misses some of them, it has
+//! a *gap*, which it can close only by pulling from this node. A flush skips a holder whose copy is not synced yet, so
+//! such a holder sends a *sync notice* when that changes.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -120,7 +119,7 @@ pub(super) struct Holder {
 
 impl Holder {
     /// Creates the state of a new holder. Its gap covers all earlier writes, because only later writes are pushed.
-    fn new(log_end: u64) -> Self {
+    pub(super) fn new(log_end: u64) -> Self {
         Self {
             presence: Presence::Expected(now() + MEMBERSHIP_TIMEOUT),
             is_legacy: false,
@@ -207,6 +206,11 @@ impl Holder {
     /// Returns whether the peer has left writes unconfirmed for [`STALL_TIMEOUT`].
     pub(super) fn is_stalled(&self) -> bool {
         self.unanswered_since.is_some_and(|since| since + STALL_TIMEOUT <= now())
+    }
+
+    /// Returns whether pushes can bring the peer up to date from a write log that begins at `log_start`.
+    pub(super) fn can_get_pushes(&self, log_start: u64) -> bool {
+        !self.is_legacy && !self.has_other_types && self.pushed >= log_start
     }
 
     /// Skips the writes before `position` in this node's write log, so that they are not sent to the peer.

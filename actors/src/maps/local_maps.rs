@@ -1,5 +1,4 @@
-//! The open maps of a node, and the requests that map handles send to the Replicator actor. A [`LocalMap`] is this
-//! node's copy of one map.
+//! The open maps of a node, and the requests that map handles send to the Replicator actor.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};

@@ -1,7 +1,6 @@
 //! The messages between the replicators of two nodes that both support wire version 4.
 //!
-//! A *holder* is a node that has a copy of a map. An *evicting* copy drops old entries to stay within its memory
-//! budget, and its [`Cutoffs`] are the times before which it has done so.
+//! The [`Cutoffs`] of an evicting copy are the times before which it has dropped entries.
 //!
 //! Each request identifies its sender, because replication must also work for a member whose address cannot
 //! be verified.

@@ -1,8 +1,6 @@
 //! Low-level access to this node's copy of a map, for the session store and the admin routes.
 //!
-//! A *holder* is another node that has the map open. An *evicting* map drops old entries when it is full, and
-//! prefers to drop *unprotected* entries rather than *protected* entries. A *cutoff* is the write time before which a
-//! copy has dropped entries, by expiry or by eviction. A *tombstone* is a write that removes its key.
+//! A *cutoff* is the write time before which a copy has dropped entries, by expiry or by eviction.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;

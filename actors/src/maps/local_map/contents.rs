@@ -1,9 +1,9 @@
 //! The mutable state of one copy of a shared map: its entries, and the records of their changes that replication,
 //! saving and subscribers need. Times are microseconds since 1970.
 //!
-//! A *tombstone* is a write that removes its key. Two copies compare only the writes that both keep: those from the
-//! expiry time `since` onwards, and from the eviction `cutoffs` onwards. Leaving out many older writes would take too
-//! long, so each comparison has a fallback for that case.
+//! Two copies compare only the writes that both keep: those from the expiry time `since` onwards, and from the eviction
+//! `cutoffs` onwards. Leaving out many older writes would take too long, so each comparison has a fallback for that
+//! case.
 
 use std::mem::take;
 

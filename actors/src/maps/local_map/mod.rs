@@ -1,8 +1,7 @@
 //! This node's copy of one shared map. The application's threads read and write the copy directly, and the
-//! Replicator actor merges writes from peers into it. The other nodes that have the map open are its *holders*.
+//! Replicator actor merges writes from peers into it.
 //!
-//! A removal leaves a *tombstone*. The copy's *expiry cutoff* is the time before which all of its writes have expired.
-//! Every [update](LocalMap::update) first removes expired writes, so some readers use it to get a current cutoff.
+//! Every [update](LocalMap::update) first removes expired writes, so some readers use it to get a current expiry cutoff.
 
 use std::hash::Hasher;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};

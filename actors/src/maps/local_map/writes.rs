@@ -1,7 +1,6 @@
 //! Applies local writes and writes from peers to this node's copy of a map.
 //!
-//! Each write has a timestamp, in microseconds since 1970, and the latest write to a key wins. A removal is a write
-//! without a value, which stays in the map as a *tombstone*.
+//! Each write has a timestamp, in microseconds since 1970, and the latest write to a key wins.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -278,4 +277,19 @@ fn must_defer(write: &Write, map: &LwwMap, now: u64, trusts_timestamps: bool) ->
         return true;
     }
     time_ahead > MAX_CLOCK_SKEW && !trusts_timestamps && map.get(write.key()).is_none()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_refused_write_refuses_its_batch() {
+        let merged = Merged { new: 1, ..Merged::default() };
+        assert_eq!(merged.refusal(), None);
+        assert_eq!(Merged { without_room: 1, ..merged }.refusal(), Some(MissingReason::Full));
+        assert_eq!(Merged { oversized: 1, ..merged }.refusal(), Some(MissingReason::TooLarge));
+        assert_eq!(Merged { deferred: 1, ..merged }.refusal(), Some(MissingReason::Deferred));
+        assert_eq!(Merged { expired: 1, ..merged }.refusal(), Some(MissingReason::Expired));
+    }
 }

@@ -1,23 +1,7 @@
-//! The **Replicator** actor synchronizes the node's shared maps, sets, cells and counters with other members.
-//! A member that has such a value open is called a *holder* of the value. All four types are stored as
-//! last-write-wins maps of bytes, so replication runs no application code.
+//! The **Replicator** actor runs the [`Replication`] of each open map, and serves the requests of peers.
 //!
-//! ```text
-//!   insert ─► LocalMap ─► write log ══ push, or broadcast ══► holders
-//!             │  ▲
-//!      file ◄─┘  └── pull of differences ◄── when opening, after a push/pull, or on a holder's request
-//! ```
-//!
-//! The actor only schedules work. One scheduling pass over a map is called a *turn*. Network and disk
-//! requests run as tasks, and each task schedules another turn when it finishes. Each turn starts all
-//! outstanding work, so no work is lost if the actor or a task panics.
-//!
-//! The modules describe the parts of the protocol:
-//!
-//! - `search` finds the holders, and `fill` and `blame` decide whether a copy is synced.
-//! - `push` and `broadcasts` send writes, and `pull` repairs differences.
-//! - `clocks` describes the effects of clock skew, and `history` those of old files.
-//! - `eviction` has the additions for the session store.
+//! The actor only schedules work. Network and disk requests run as tasks, and each task schedules another turn when it
+//! finishes. Each turn starts all outstanding work, so no work is lost if the actor or a task panics.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -33,33 +17,18 @@ use crate::public_types::{FlushReport, MemberEvent};
 use crate::runtime::{Reply, Timer, Wakeup, Wakeups, after, join_all};
 use crate::supervisor::Child;
 
-mod absences;
-mod blame;
-mod broadcasts;
-mod clocks;
-mod eviction;
-mod file_state;
-mod fill;
-mod flush;
+mod handoff;
 mod health;
-mod journal;
-mod loading;
 pub(crate) mod peer_call;
-mod pull;
-mod push;
-mod refresh;
 mod replication;
-mod saving;
-mod search;
 mod serving;
-mod transfer;
 
-use self::broadcasts::Broadcasts;
-use self::flush::HandoffReason;
+use self::handoff::HandoffReason;
 use self::replication::Replication;
 use super::context::MapsNode;
 use super::job::Turn;
 use super::local_map::contents::Phase;
+use super::pushing::broadcasts::Broadcasts;
 
 /// The state of Replicator, which survives a restart of the actor.
 #[derive(Default)]
@@ -97,7 +66,9 @@ impl Replicator {
             ToReplicator::Flush { map_id, timeout, reply } => self.flush(map_id, timeout, reply),
             ToReplicator::Refresh { map_id, timeout, reply } => self.refresh(map_id, timeout, reply),
             ToReplicator::LookUp { map_id, keys, reply } => {
-                self.spawn_request("lookup", map_id, reply, async |map| map.look_up(keys).await);
+                self.spawn_request("lookup", map_id, reply, async |map| {
+                    map.puller.eviction.look_up(keys).await
+                });
             }
             ToReplicator::Close { map_id, timeout, reply } => self.close(map_id, timeout, reply),
             ToReplicator::HandOver { timeout, reply } => self.hand_over(timeout, reply),
@@ -111,14 +82,14 @@ impl Replicator {
     /// Returns the named map if it is loaded and has not been closed.
     fn find(&self, name: &str) -> Option<Rc<Replication>> {
         let map_id = *self.state.borrow().ids_by_name.get(name)?;
-        self.get(map_id).filter(|map| map.is_loaded() && !map.local_map.is_closed())
+        self.get(map_id).filter(|map| map.saver.is_loaded() && !map.core.local.is_closed())
     }
 
     /// Returns the maps that have not been closed.
     fn maps(&self) -> Vec<Rc<Replication>> {
         let state = self.state.borrow();
         let maps = state.maps.values().map(|scheduled| &scheduled.map);
-        maps.filter(|map| !map.local_map.is_closed()).cloned().collect()
+        maps.filter(|map| !map.core.local.is_closed()).cloned().collect()
     }
 
     /// Starts replicating newly opened maps.
@@ -142,7 +113,7 @@ impl Replicator {
         let Some(map) = self.get(map_id) else { return };
 
         let state = &mut *self.state.borrow_mut();
-        if map.local_map.is_closed() {
+        if map.core.local.is_closed() {
             state.maps.remove(&map_id);
             state.ids_by_name.retain(|_, id| *id != map_id);
             return;
@@ -153,19 +124,21 @@ impl Replicator {
         let is_postponed = map.postpone_during_burst(&mut turn);
         if !is_postponed {
             // Do this before reading the log, so that any later write schedules another turn.
-            map.local_map.begin_turn();
-            state.broadcasts.enqueue_if_needed(&map);
+            map.core.local.begin_turn();
+            state.broadcasts.enqueue_if_needed(&map.pusher);
             map.advance(&mut turn);
         }
         state.maps.insert(map_id, ScheduledMap { map, next_turn: turn.next });
     }
 
     fn flush(&self, map_id: u64, within: Duration, reply: Reply<FlushReport>) {
-        self.spawn_request("flush", map_id, reply, async move |map| map.flush(after(within)).await);
+        self.spawn_request("flush", map_id, reply, async move |map| map.flusher.flush(after(within)).await);
     }
 
     fn refresh(&self, map_id: u64, within: Duration, reply: Reply<FlushReport>) {
-        self.spawn_request("refresh", map_id, reply, async move |map| map.refresh(after(within)).await);
+        self.spawn_request("refresh", map_id, reply, async move |map| {
+            map.search.refresh(after(within)).await
+        });
     }
 
     /// Spawns `task` to serve a request from a map handle, such as a flush. Sends the result
@@ -182,7 +155,7 @@ impl Replicator {
             let response = tokio::select! {
                 biased;
                 () = reply.closed() => None,
-                response = map.unless_closed(task(&map)) => response,
+                response = map.core.unless_closed(task(&map)) => response,
             };
             if let Some(response) = response {
                 let _ = reply.send(response);
@@ -193,17 +166,17 @@ impl Replicator {
     /// Rejects further writes to a map, hands the map off to another member, and then frees it.
     fn close(&self, map_id: u64, within: Duration, reply: Reply<FlushReport>) {
         let Some(map) = self.get(map_id) else { return };
-        if map.local_map.is_closed() {
+        if map.core.local.is_closed() {
             return;
         }
-        map.local_map.update(|contents, _| contents.phase = Phase::Closing);
+        map.core.local.update(|contents, _| contents.phase = Phase::Closing);
 
         let state = self.state.clone();
         self.node.local.spawn("close", async move {
             send_last_broadcasts(&state, std::slice::from_ref(&map)).await;
-            let handoff = map.unless_closed(map.hand_over(within, HandoffReason::Close)).await;
+            let handoff = map.core.unless_closed(map.hand_over(within, HandoffReason::Close)).await;
             if let Some(handoff) = handoff {
-                map.node.local_maps.remove(&map.local_map);
+                map.core.node.local_maps.remove(&map.core.local);
                 let _ = reply.send(handoff.report);
             }
         });
@@ -212,14 +185,14 @@ impl Replicator {
     /// Hands off all maps because the node is leaving. Replies with the names of the maps that will be lost.
     fn hand_over(&self, within: Duration, reply: Reply<Vec<String>>) {
         let mut maps = self.maps();
-        maps.retain(|map| map.is_loaded());
+        maps.retain(|map| map.saver.is_loaded());
 
         let state = self.state.clone();
         self.node.local.spawn("hand-over", async move {
             send_last_broadcasts(&state, &maps).await;
             let handoffs = maps.iter().map(async |map| {
-                let handoff = map.unless_closed(map.hand_over(within, HandoffReason::Leave)).await?;
-                handoff.is_lost.then(|| map.name())
+                let handoff = map.core.unless_closed(map.hand_over(within, HandoffReason::Leave)).await?;
+                handoff.is_lost.then(|| map.core.name())
             });
             let lost_names = join_all(handoffs).await.into_iter().flatten().collect();
             let _ = reply.send(lost_names);
@@ -257,14 +230,14 @@ impl Replicator {
 /// Immediately broadcasts the unsent writes of `maps`, without waiting for the next broadcast round.
 async fn send_last_broadcasts(state: &RefCell<ReplicatorState>, maps: &[Rc<Replication>]) {
     for map in maps {
-        state.borrow_mut().broadcasts.enqueue_if_needed(map);
+        state.borrow_mut().broadcasts.enqueue_if_needed(&map.pusher);
     }
 
     // A round has a limited size, so a map may need several rounds. Other tasks run between them.
     for map in maps {
-        while state.borrow().broadcasts.is_queued(map) {
-            state.borrow_mut().broadcasts.send_round(&map.node.messaging);
-            if state.borrow().broadcasts.is_queued(map) {
+        while state.borrow().broadcasts.is_queued(&map.pusher) {
+            state.borrow_mut().broadcasts.send_round(&map.core.node.messaging);
+            if state.borrow().broadcasts.is_queued(&map.pusher) {
                 tokio::task::yield_now().await;
             }
         }
@@ -282,7 +255,7 @@ impl Actor for Replicator {
             local_map.schedule();
         }
         for map in &self.maps() {
-            map.ask_all_members();
+            map.search.ask_all_members();
         }
 
         let inbox = self.node.shared.mailboxes.replicator.clone();
@@ -312,17 +285,17 @@ impl Handler<MemberEvent> for Replicator {
                 MemberEvent::Joined { member, .. } => {
                     let is_this_node = member.id == self.node.core.view.borrow().local().id;
                     if !is_this_node {
-                        map.ask_joined_member(&member.id);
+                        map.search.ask_joined_member(&member.id);
                     }
                 }
                 MemberEvent::Left { member, .. } | MemberEvent::Dead { member, .. } => {
-                    map.stop_asking(&member.id);
+                    map.search.stop_asking(&member.id);
                 }
                 // A snapshot replaces missed events.
-                MemberEvent::Snapshot(_) => map.ask_all_members(),
+                MemberEvent::Snapshot(_) => map.search.ask_all_members(),
                 _ => {}
             }
-            map.local_map.schedule();
+            map.core.local.schedule();
         }
     }
 }

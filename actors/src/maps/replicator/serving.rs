@@ -1,5 +1,5 @@
 //! The Replicator actor's handlers for messages from peers. [`wire`](crate::maps::wire) describes the messages, and
-//! [`legacy`](crate::maps::legacy) those of version 0.1.2. A *holder* is a peer that has a map open.
+//! [`legacy`](crate::maps::legacy) those of version 0.1.2.
 
 use std::rc::Rc;
 
@@ -12,9 +12,9 @@ use memberlist_protocol::wire::native;
 
 use super::Replicator;
 use super::replication::Replication;
-use super::transfer::PullError;
 use crate::maps::holders::STALL_TIMEOUT;
 use crate::maps::legacy::{Changes, HandOver, Pull, Pulled};
+use crate::maps::pulling::PullError;
 use crate::maps::wire::{
     Announce, Checksums, Compare, Compared, Confirm, Fetch, Fetched, GetLimits, Greet, Greeting, Instance,
     Limits, LookUp, Push, Receipt,
@@ -43,35 +43,36 @@ impl Replicator {
         let from = request.from.id();
         let peer = request.profile;
 
-        let type_mismatch = map.record_profile(&from, &peer);
-        let profile = map.profile();
-        if let Some(mut holder) = map.holder(&from) {
+        let type_mismatch = map.core.record_profile(&from, &peer);
+        let profile = map.core.profile(map.puller.fill.is_complete());
+        if let Some(mut holder) = map.core.holder(&from) {
             holder.set_synced(peer.is_synced);
             // If the response describes this copy as unsynced, the peer must be notified when that changes.
             holder.needs_sync_notice |= !profile.is_synced;
         }
 
         // If this copy comes from an old file, a pull from a more recent copy shows which entries have been removed.
-        let is_outdated = profile.history.outdated_before(&peer.history, map.local_map.retention()).is_some();
+        let is_outdated =
+            profile.history.outdated_before(&peer.history, map.core.local.retention()).is_some();
         if is_outdated && type_mismatch.is_none() {
-            map.pull_later(&from);
+            map.puller.pull_later(&from);
         }
 
         let since = profile.expired_before.max(peer.expired_before);
-        let checksum = map.local_map.contents().checksum_within(since, Cutoffs::default());
+        let checksum = map.core.local.contents().checksum_within(since, Cutoffs::default());
         let holders = if request.wants_holders { map.list_holders(peer.max_message) } else { Vec::new() };
         Some(Greeting { profile, checksum, holders })
     }
 
     pub(super) fn on_announce(&self, from: &NodeId, announcement: &Announce) {
         let Some(map) = self.find(&announcement.name) else { return };
-        if let Some(mut holder) = map.track_holder(from) {
-            holder.set_copy_id(announcement.opening, map.log_end());
+        if let Some(mut holder) = map.core.track_holder(from) {
+            holder.set_copy_id(announcement.opening, map.core.log_end());
         }
 
-        let is_greeter = map.holders.borrow().draw_sample(GREETER_COUNT, &self.node.shared.core);
+        let is_greeter = map.core.holders.borrow().draw_sample(GREETER_COUNT, &self.node.shared.core);
         if is_greeter {
-            map.pull_later(from);
+            map.puller.pull_later(from);
         }
     }
 
@@ -81,7 +82,7 @@ impl Replicator {
         cutoffs: Cutoffs,
     ) -> ResponseActFuture<Self, Option<Fetched>> {
         // The request refers to the copy that the peer has greeted, not to a copy that was opened since.
-        let map = self.find(&request.name).filter(|map| map.local_map.map_id == request.opening);
+        let map = self.find(&request.name).filter(|map| map.core.local.map_id == request.opening);
         self.respond_with_page(map, move |map| map?.build_page(&request, cutoffs))
     }
 
@@ -91,7 +92,7 @@ impl Replicator {
         let from = request.from.id();
 
         let refusal = match map.check_writer(&from, request.fingerprint) {
-            Ok(()) => map.merge_pushed(&from, request.writes).refusal(),
+            Ok(()) => map.core.merge_pushed(&from, request.writes).refusal(),
             Err(reason) => Some(reason),
         };
         let receipt = refusal.map_or(Receipt::Merged, Receipt::Refused);
@@ -99,13 +100,13 @@ impl Replicator {
     }
 
     pub(super) fn on_compare(&self, request: &Compare) -> Option<Compared> {
-        self.find(&request.name)?.respond_to_compare(request)
+        self.find(&request.name)?.puller.eviction.respond_to_compare(request)
     }
 
     pub(super) fn on_look_up(&self, request: &LookUp) -> Option<Vec<Write>> {
-        let map = self.find(&request.name).filter(|map| map.is_filled())?;
+        let map = self.find(&request.name).filter(|map| map.puller.fill.is_complete())?;
         let keys = request.keys.iter().take(MAX_LOOKUP_KEYS);
-        let writes = map.local_map.peek(|entries| keys.filter_map(|key| entries.get(key)).collect());
+        let writes = map.core.local.peek(|entries| keys.filter_map(|key| entries.get(key)).collect());
         Some(writes)
     }
 
@@ -119,15 +120,15 @@ impl Replicator {
     }
 
     pub(super) fn on_get_limits(&self, request: &GetLimits) -> Option<Limits> {
-        let map = self.find(&request.name).filter(|map| map.is_filled())?;
-        Some(map.limits())
+        let map = self.find(&request.name).filter(|map| map.puller.fill.is_complete())?;
+        Some(map.core.limits())
     }
 
     pub(super) fn on_changes(&self, from: &NodeId, Changes(changed_maps): Changes) {
         for changes in changed_maps {
             let Some(map) = self.find(&changes.name) else { continue };
             if map.check_writer(from, changes.fingerprint).is_ok() {
-                map.merge_pushed(from, changes.writes);
+                map.core.merge_pushed(from, changes.writes);
             }
         }
     }
@@ -135,7 +136,7 @@ impl Replicator {
     pub(super) fn on_pull(&self, from: Option<NodeId>, request: Pull) -> ResponseActFuture<Self, Pulled> {
         // Version 0.1.2 pulls only from the first holder that responds. So a copy must not serve pages while
         // it is still being filled.
-        let map = self.find(&request.name).filter(|map| map.local_map.is_open());
+        let map = self.find(&request.name).filter(|map| map.core.local.is_open());
         self.respond_with_page(map, move |map| match map {
             Some(map) => map.build_legacy_page(from.as_ref(), &request),
             None => Pulled::Unknown,
@@ -155,8 +156,8 @@ impl Replicator {
             }
         }
         // A request that repeats a name must not cause several pulls.
-        sort_by_key(&mut maps, |(map, _)| map.local_map.map_id);
-        maps.dedup_by_key(|(map, _)| map.local_map.map_id);
+        sort_by_key(&mut maps, |(map, _)| map.core.local.map_id);
+        maps.dedup_by_key(|(map, _)| map.core.local.map_id);
 
         Box::pin(fut::wrap_future(async move {
             let mut taken_maps = Vec::new();
@@ -168,7 +169,7 @@ impl Replicator {
                 }
             }
             // If this node is also leaving, it may already have handed off its own copy.
-            taken_maps.iter().filter(|map| !map.local_map.is_ending()).map(|map| map.name()).collect()
+            taken_maps.iter().filter(|map| !map.core.local.is_ending()).map(|map| map.core.name()).collect()
         }))
     }
 
@@ -184,7 +185,7 @@ impl Replicator {
         Box::pin(fut::wrap_future(async move {
             let _guard = page_lock.lock().await;
             tokio::task::yield_now().await;
-            let open_map = map.as_deref().filter(|map| !map.local_map.is_closed());
+            let open_map = map.as_deref().filter(|map| !map.core.local.is_closed());
             build_response(open_map)
         }))
     }
@@ -200,8 +201,8 @@ impl Handler<Export> for Replicator {
     type Result = MessageResult<Export>;
 
     fn handle(&mut self, _: Export, _: &mut Context<Self>) -> Self::Result {
-        let open_maps = self.maps().into_iter().filter(|map| map.local_map.is_open());
-        let checksums: Checksums = open_maps.map(|map| (map.name(), map.checksum())).collect();
+        let open_maps = self.maps().into_iter().filter(|map| map.core.local.is_open());
+        let checksums: Checksums = open_maps.map(|map| (map.core.name(), map.checksum())).collect();
 
         let mut bytes = Vec::new();
         // Strings and numbers can always be encoded.
@@ -221,11 +222,10 @@ impl Handler<Merge> for Replicator {
 
         for (name, checksum) in checksums {
             let Some(map) = self.find(&name) else { continue };
-            // This comparison replaces the next periodic comparison with a random holder.
-            map.next_repair.set(after(self.node.core.config.push_pull_interval));
+            map.puller.postpone_repair();
             // The pull also introduces this node, which the holder may not know yet.
-            if map.holder(&merge.from).is_none() || map.checksum() != checksum {
-                map.pull_later(&merge.from);
+            if map.core.holder(&merge.from).is_none() || map.checksum() != checksum {
+                map.puller.pull_later(&merge.from);
             }
         }
     }
@@ -235,10 +235,10 @@ impl Replication {
     /// Lists the holders with compatible types, as far as they fit into a message to a peer.
     fn list_holders(&self, peer_max_message: u64) -> Vec<Instance> {
         let peer_max_message = usize::try_from(peer_max_message).unwrap_or(usize::MAX);
-        let mut free_bytes = self.max_page_size(peer_max_message);
+        let mut free_bytes = self.core.max_page_size(peer_max_message);
 
         let mut instances = Vec::new();
-        for (id, holder) in self.holders.borrow().members() {
+        for (id, holder) in self.core.holders.borrow().members() {
             if holder.has_other_types {
                 continue;
             }
@@ -255,19 +255,19 @@ impl Replication {
     /// Returns the page that a peer has requested, or `None` if this copy's history has changed since the greeting.
     fn build_page(&self, request: &Fetch, cutoffs: Cutoffs) -> Option<Fetched> {
         // Entries from an old file that arrived after the greeting must not be mistaken for confirmed entries.
-        if self.local_map.contents().history.gap != request.gap {
+        if self.core.local.contents().history.gap != request.gap {
             return None;
         }
 
         let peer_max_message = usize::try_from(request.max_message).unwrap_or(usize::MAX);
-        let max_bytes = self.max_page_size(peer_max_message);
+        let max_bytes = self.core.max_page_size(peer_max_message);
         let after = request.after.as_deref();
-        let mut page = self.local_map.update(|contents, _| {
+        let mut page = self.core.local.update(|contents, _| {
             contents.page_within(request.since, cutoffs, &request.digest, after, max_bytes)
         });
 
         // A single write may exceed the page size, as long as the response fits into a message.
-        let max_message = peer_max_message.min(self.node.shared.max_message());
+        let max_message = peer_max_message.min(self.core.node.shared.max_message());
         let original_len = page.writes.len();
         page.writes.retain(|write| {
             let response_size = write.size() + write.key().len() + MESSAGE_OVERHEAD;
@@ -279,25 +279,25 @@ impl Replication {
 
     /// Returns the page that a peer of version 0.1.2 has requested.
     fn build_legacy_page(&self, from: Option<&NodeId>, request: &Pull) -> Pulled {
-        if let Some(why) = self.local_map.type_mismatch(&request.types) {
-            return Pulled::OtherTypes(self.local_map.fingerprint, why);
+        if let Some(why) = self.core.local.type_mismatch(&request.types) {
+            return Pulled::OtherTypes(self.core.local.fingerprint, why);
         }
         if let Some(from) = from {
-            self.track_holder(from);
+            self.core.track_holder(from);
         }
 
-        let max_bytes = self.max_page_size(usize::MAX);
+        let max_bytes = self.core.max_page_size(usize::MAX);
         let after = request.after.as_deref();
-        let page = self.local_map.update(|contents, _| {
+        let page = self.core.local.update(|contents, _| {
             // Leave out the unverified entries from an old file, which version 0.1.2 would treat as confirmed.
             let since = contents.history.gap.map_or(0, |gap| gap.provisional_before);
             contents.page_within(since, Cutoffs::default(), &request.digest, after, max_bytes)
         });
-        Pulled::Page(self.local_map.fingerprint, page)
+        Pulled::Page(self.core.local.fingerprint, page)
     }
 
     fn confirms_when_saved(&self) -> bool {
-        self.local_map.options.confirms_when_saved && self.file.get().is_some()
+        self.core.local.options.confirms_when_saved && self.saver.has_file()
     }
 
     /// Returns `receipt` once the map is saved. A node whose disk fails appears unresponsive instead, so that
@@ -308,33 +308,36 @@ impl Replication {
             return receipt;
         }
 
-        let save_error = self.wait_until_saved(after(STALL_TIMEOUT)).await;
+        let save_error = self.saver.wait_until_saved(after(STALL_TIMEOUT)).await;
         if save_error.is_some() { Receipt::Refused(MissingReason::Timeout) } else { receipt }
     }
 
     fn checksum(&self) -> u64 {
-        self.local_map.update(|contents, _| contents.map.checksum())
+        self.core.local.update(|contents, _| contents.map.checksum())
     }
 
     /// Checks that the peer `from`, which has sent writes for this map, uses compatible key and value types.
     /// If so, tracks the peer as a holder.
     fn check_writer(&self, from: &NodeId, fingerprint: u32) -> Result<(), MissingReason> {
-        let has_same_types = fingerprint == self.local_map.fingerprint;
-        let is_compatible =
-            if has_same_types { Some(true) } else { self.holders.borrow().are_types_compatible(fingerprint) };
+        let has_same_types = fingerprint == self.core.local.fingerprint;
+        let is_compatible = if has_same_types {
+            Some(true)
+        } else {
+            self.core.holders.borrow().are_types_compatible(fingerprint)
+        };
 
         match is_compatible {
             Some(true) => {
-                self.track_holder(from);
+                self.core.track_holder(from);
                 Ok(())
             }
             Some(false) => {
-                self.node.core.counters.count_drop(DropReason::Undecodable);
+                self.core.node.core.counters.count_drop(DropReason::Undecodable);
                 Err(MissingReason::OtherTypes)
             }
             // The peer's types are unknown. The pull compares them and fetches the writes, so the refusal is temporary.
             None => {
-                self.pull_later(from);
+                self.puller.pull_later(from);
                 Err(MissingReason::Timeout)
             }
         }
@@ -342,9 +345,11 @@ impl Replication {
 
     /// Fetches all missing writes from a peer. Called when that peer sends `Confirm` or `HandOver`.
     async fn take_over(&self, from: &NodeId) -> Receipt {
-        let Some(result) = self.unless_closed(self.pull(from)).await else { return Receipt::NotOpen };
+        let Some(result) = self.core.unless_closed(self.puller.pull(from)).await else {
+            return Receipt::NotOpen;
+        };
         match result {
-            Ok(()) if self.local_map.is_ending() => Receipt::MergedButLeaving,
+            Ok(()) if self.core.local.is_ending() => Receipt::MergedButLeaving,
             Ok(()) => Receipt::Merged,
             Err(PullError::Refused(reason)) => Receipt::Refused(reason),
             Err(PullError::OtherTypes { .. }) => Receipt::Refused(MissingReason::OtherTypes),

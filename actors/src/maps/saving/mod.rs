@@ -1,26 +1,35 @@
 //! Keeps a map's files up to date.
 //!
 //! The *base* is the file that has all entries. A small map rewrites its base for each change. A large map appends
-//! its changes to a [journal](super::journal) instead, which a *compaction* later merges into the base.
+//! its changes to a [journal] instead, which a *compaction* later merges into the base.
 
+use std::cell::OnceCell;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use memberlist_protocol::internal::lock;
 use memberlist_protocol::sync::lww_map::{Digest, Key, Write};
-use memberlist_protocol::sync::map_file::{MapFile, journal};
+use memberlist_protocol::sync::map_file::MapFile;
+use memberlist_protocol::sync::map_file::journal::changes_record;
 use tokio::task::yield_now;
-use tokio::time::{timeout, timeout_at};
+use tokio::time::timeout;
 
-use super::file_state::{FileState, Files, SavedState};
-use super::journal::append;
-use super::replication::Replication;
-use crate::maps::job::Turn;
-use crate::maps::local_map::options::DEFAULT_JOURNAL_FROM;
+use self::file_state::{FileState, Files, SavedState};
+use self::journal::append;
+use super::job::Turn;
+use super::local_map::options::DEFAULT_JOURNAL_FROM;
+use super::map_core::MapCore;
 use crate::runtime::slices::drop_in_background;
 use crate::runtime::store::FileChange;
 use crate::runtime::{LogLine, ThreadError, log, now};
+
+mod absences;
+mod file_state;
+mod journal;
+mod loading;
+#[cfg(test)]
+mod tests;
 
 /// The minimum time between two saves of a map to its file. The minimum does not apply while a flush is
 /// waiting for the save.
@@ -38,11 +47,47 @@ const MAX_COMPACTION_BACKOFF: Duration = Duration::from_secs(60);
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
 
-impl Replication {
+/// Loads and saves one map. Does nothing if the map has no file.
+pub(super) struct Saver {
+    map: Rc<MapCore>,
+    /// Set once the file has been read.
+    file: OnceCell<FileState>,
+}
+
+impl Saver {
+    pub(super) fn new(map: Rc<MapCore>) -> Self {
+        Self { map, file: OnceCell::new() }
+    }
+
+    /// Returns true if the map has no file, or if its file has been read. A map is not replicated until then.
+    pub(super) fn is_loaded(&self) -> bool {
+        self.map.local.options.file.is_none() || self.has_file()
+    }
+
+    pub(super) fn has_file(&self) -> bool {
+        self.file.get().is_some()
+    }
+
+    /// Returns whether a flush can stop waiting for the save of `revision`.
+    pub(super) fn is_settled(&self, revision: u64) -> bool {
+        self.file.get().is_none_or(|file| file.is_settled(revision))
+    }
+
+    /// Returns an error message if the map has a file, and `revision` has not been saved to it.
+    pub(super) fn save_error(&self, revision: u64) -> Option<String> {
+        self.file.get()?.save_error(revision)
+    }
+
+    pub(super) fn reset_backoff(&self) {
+        if let Some(file) = self.file.get() {
+            file.reset_save_backoff();
+        }
+    }
+
     /// Starts the save and the compaction that are due.
-    pub(super) fn plan_save(self: &Rc<Self>, turn: &mut Turn) {
+    pub(super) fn plan(self: &Rc<Self>, turn: &mut Turn) {
         let Some(file) = self.file.get() else { return };
-        let contents = self.local_map.contents();
+        let contents = self.map.local.contents();
         let revision = contents.revision;
         let log_end = contents.log.end();
         drop(contents);
@@ -52,31 +97,31 @@ impl Replication {
         if turn.is_due_or_wake_at(next_save)
             && let Some(attempt) = file.save_job.borrow_mut().try_start(turn, MAX_SAVE_BACKOFF)
         {
-            self.spawn(attempt, Self::save_and_report);
+            self.map.spawn(self, attempt, Self::save_and_report);
         }
 
         if file.is_compaction_due.get()
             && let Some(attempt) = file.compaction_job.borrow_mut().try_start(turn, MAX_COMPACTION_BACKOFF)
         {
             file.is_compaction_due.set(false);
-            self.spawn(attempt, Self::compact_and_report);
+            self.map.spawn(self, attempt, Self::compact_and_report);
         }
     }
 
     /// Records which peers are in sync, because the file stores when all of them last were.
     fn update_absences(&self, file: &FileState, log_end: u64) {
-        let view = self.node.core.view();
-        let now = self.local_map.now();
-        let holders = self.holders.borrow();
-        file.absences.borrow_mut().update(&holders, &view, log_end, now, self.local_map.retention());
+        let view = self.map.node.core.view();
+        let now = self.map.local.now();
+        let holders = self.map.holders.borrow();
+        file.absences.borrow_mut().update(&holders, &view, log_end, now, self.map.local.retention());
     }
 
     /// Returns the time between the last save and the next save.
     fn save_interval(&self, file: &FileState, revision: u64) -> Duration {
         let is_unchanged = file.saved.get() == self.state_to_save(file, revision);
         if is_unchanged {
-            (self.node.core.config.dead_retention / 8).clamp(MIN_REFRESH_INTERVAL, MAX_REFRESH_INTERVAL)
-        } else if self.is_flushing() {
+            (self.map.node.core.config.dead_retention / 8).clamp(MIN_REFRESH_INTERVAL, MAX_REFRESH_INTERVAL)
+        } else if self.map.is_flushing() {
             Duration::ZERO
         } else {
             SAVE_INTERVAL
@@ -86,20 +131,16 @@ impl Replication {
     /// Waits until the map's current contents are saved. Returns the error if they are not saved by `deadline`.
     pub(super) async fn wait_until_saved(&self, deadline: Instant) -> Option<String> {
         let file = self.file.get()?;
-        let _flushing = self.flushes.clone();
-        let revision = self.local_map.contents().revision;
-        self.local_map.schedule();
+        let _flushing = self.map.flushes.clone();
+        let revision = self.map.local.contents().revision;
+        self.map.local.schedule();
 
-        while !file.is_settled(revision) {
-            if timeout_at(deadline.into(), self.turn_ended.notified()).await.is_err() {
-                break;
-            }
-        }
+        self.map.wait_while(deadline, || !file.is_settled(revision)).await;
         file.save_error(revision)
     }
 
     fn state_to_save(&self, file: &FileState, revision: u64) -> SavedState {
-        let is_synced = self.local_map.sync_state().is_synced();
+        let is_synced = self.map.local.sync_state().is_synced();
         SavedState { revision, is_synced, absent_since: file.absences.borrow().earliest() }
     }
 
@@ -108,19 +149,18 @@ impl Replication {
         let mut save = pin!(self.save(file));
 
         // A slow save continues, because a write cannot be cancelled, and a second one could overtake it.
-        let result = match timeout(SLOW_SAVE, &mut save).await {
-            Ok(result) => result,
-            Err(_) => {
-                self.report_save(file, Some(format!("a write has not ended within {SLOW_SAVE:?}")));
-                save.await
-            }
+        let result = if let Ok(result) = timeout(SLOW_SAVE, &mut save).await {
+            result
+        } else {
+            self.report_save(file, Some(format!("a write has not ended within {SLOW_SAVE:?}")));
+            save.await
         };
         self.report_save(file, result.err().map(|error| error.to_string()));
     }
 
     /// Records the result of a save for the metrics and for flushes. `error` is `None` if the save has succeeded.
-    pub(super) fn report_save(&self, file: &FileState, error: Option<String>) {
-        let mut health = lock(&self.local_map.health);
+    fn report_save(&self, file: &FileState, error: Option<String>) {
+        let mut health = lock(&self.map.local.health);
         health.is_save_failing = error.is_some();
         health.save_error = error.as_ref().map(|error| format!("{}: {error}", file.store.place()));
         drop(health);
@@ -132,14 +172,14 @@ impl Replication {
         }
     }
 
-    pub(super) fn report_save_failure(&self, file: &FileState, error: &str) {
-        lock(&self.local_map.health).save_failures += 1;
+    fn report_save_failure(&self, file: &FileState, error: &str) {
+        lock(&self.map.local.health).save_failures += 1;
 
-        let name = &*self.local_map.name;
+        let name = &*self.map.local.name;
         let path = file.store.place();
-        let line = LogLine::MapNotSaved.of(self.subject());
+        let line = LogLine::MapNotSaved.of(self.map.subject());
         log!(
-            self.node.core,
+            self.map.node.core,
             line,
             warn[SharedMap],
             name,
@@ -151,16 +191,14 @@ impl Replication {
 
     /// Saves the map. Appends to the journal if the changed keys are known and the journal is usable, and otherwise
     /// rewrites the base.
-    pub(super) async fn save(&self, file: &FileState) -> Result<(), ThreadError> {
+    async fn save(&self, file: &FileState) -> Result<(), ThreadError> {
         let files = &mut *file.files.lock().await;
-        // The flag stays off if this save fails or panics, so that nothing is appended to a torn record.
-        let was_intact = std::mem::replace(&mut files.is_intact, false);
-        let may_append = was_intact && !files.is_journal_overlong();
+        let may_append = files.begin_save();
 
         let (state, header) = self.describe(file);
         let old_last_sync = file.last_sync.replace(header.last_sync);
-        let journal_from = self.local_map.options.journal_from;
-        let unsaved_keys = self.local_map.update(|contents, _| contents.take_unsaved(journal_from));
+        let journal_from = self.map.local.options.journal_from;
+        let unsaved_keys = self.map.local.update(|contents, _| contents.take_unsaved(journal_from));
 
         match unsaved_keys {
             Some(keys) if may_append => self.append_changes(file, files, keys, header, old_last_sync).await?,
@@ -190,11 +228,11 @@ impl Replication {
         while !keys.is_empty() {
             // The file must not claim to be in sync until it has all changes.
             let changes = MapFile { writes, last_sync: old_last_sync, ..header.clone() };
-            append(file, files, journal::changes_record(&changes)).await?;
+            append(file, files, changes_record(&changes)).await?;
             writes = self.take_record(&mut keys);
         }
         let last_changes = MapFile { writes, ..header };
-        append(file, files, journal::changes_record(&last_changes)).await?;
+        append(file, files, changes_record(&last_changes)).await?;
 
         if files.needs_compaction() {
             file.is_compaction_due.set(true);
@@ -222,24 +260,20 @@ impl Replication {
     }
 
     /// Returns the map's current state, and the header for its file: a `MapFile` with everything except the entries.
-    pub(super) fn describe(&self, file: &FileState) -> (SavedState, MapFile) {
-        let local_map = &self.local_map;
-        let label = self.node.shared.credentials.read().labels.own;
+    fn describe(&self, file: &FileState) -> (SavedState, MapFile) {
+        let local_map = &self.map.local;
+        let label = self.map.node.shared.credentials.read().labels.own;
         let types = local_map.types.to_bytes();
 
         local_map.update(|contents, now| {
             let state = self.state_to_save(file, contents.revision);
-            // The last sync is the time until which all peers have this copy's writes. It advances only while the
-            // copy is synced, and no further than the start of a peer's absence.
-            let last_sync =
-                if state.is_synced { state.absent_since.unwrap_or(now) } else { file.last_sync.get() };
             let header = MapFile {
-                name: self.name(),
+                name: self.map.name(),
                 label,
                 types,
                 ttl: local_map.ttl(),
                 expired_before: contents.map.expired_before(),
-                last_sync,
+                last_sync: state.last_sync(file.last_sync.get(), now),
                 origin: contents.history.origin,
                 gap: contents.history.gap.map(|gap| (gap.last_sync, gap.provisional_before)),
                 writes: Vec::new(),
@@ -250,14 +284,14 @@ impl Replication {
 
     /// Collects the entries page by page, so that the node's thread stays responsive. The next save covers the
     /// changes in the meantime. A map without a journal fits into one page.
-    pub(super) async fn all_writes(&self) -> Vec<Write> {
+    async fn all_writes(&self) -> Vec<Write> {
         let page_size = DEFAULT_JOURNAL_FROM;
         let mut writes = Vec::new();
         let mut cursor = None;
 
         loop {
             let mut page =
-                self.local_map.peek(|map| map.page(&Digest::default(), cursor.as_deref(), page_size));
+                self.map.local.peek(|map| map.page(&Digest::default(), cursor.as_deref(), page_size));
             writes.append(&mut page.writes);
             cursor = page.next;
             if cursor.is_none() {

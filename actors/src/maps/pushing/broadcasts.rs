@@ -1,6 +1,6 @@
-//! Broadcasts this node's writes to a shared map, instead of sending them to each *holder* (a member that has the
-//! map open). Broadcasts are used if the map has many holders. They are also used if any member runs version
-//! 0.1.2, because that version does not announce which maps it has open.
+//! Broadcasts this node's writes to a shared map, instead of sending them to each holder. Broadcasts are used if
+//! the map has many holders. They are also used if any member runs version 0.1.2, because that version does not
+//! announce which maps it has open.
 //!
 //! The first write is sent immediately, and subsequent writes are batched. The batching delay is one
 //! millisecond for each member of the cluster, and at least 10 ms. For a large batch, the delay is
@@ -17,7 +17,7 @@ use futures_util::FutureExt;
 use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::sync::lww_map::Write;
 
-use super::replication::Replication;
+use super::Pusher;
 use crate::maps::job::Turn;
 use crate::maps::legacy::{Changes, MapChanges};
 use crate::messaging::context::MessagingNode;
@@ -38,9 +38,9 @@ const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(10);
 const MAP_CHANGES_OVERHEAD: usize = 12;
 
 #[derive(Default)]
-pub(super) struct Broadcasts {
+pub(crate) struct Broadcasts {
     /// The maps that have writes to broadcast, keyed by `LocalMap::map_id`.
-    queued_maps: SortedMap<u64, Weak<Replication>>,
+    queued_maps: SortedMap<u64, Weak<Pusher>>,
     /// The broadcasts of the last round, whose outcomes are checked before the next round.
     last_round: Vec<SentBroadcast>,
     next_round: Option<Instant>,
@@ -49,30 +49,31 @@ pub(super) struct Broadcasts {
 struct SentBroadcast {
     outcome: BroadcastSent,
     /// The maps whose writes the broadcast contains.
-    maps: Vec<Weak<Replication>>,
+    maps: Vec<Weak<Pusher>>,
 }
 
 impl Broadcasts {
-    /// Adds `map` to the next broadcast round if it has new writes that must be broadcast. If the map needs no
+    /// Adds a map to the next broadcast round if it has new writes that must be broadcast. If the map needs no
     /// broadcasts, marks its writes as done.
-    pub(super) fn enqueue_if_needed(&mut self, map: &Rc<Replication>) {
+    pub(crate) fn enqueue_if_needed(&mut self, pusher: &Rc<Pusher>) {
+        let map = &pusher.map;
         let log_end = map.log_end();
-        if map.broadcast_position.get() == log_end {
+        if pusher.broadcast_position.get() == log_end {
             return;
         }
 
         // A member without wire version 4 runs version 0.1.2.
         let needs_broadcasts = map.holders.borrow().are_many() || !map.node.shared.all_have_version_4();
         if needs_broadcasts {
-            self.queued_maps.insert(map.local_map.map_id, Rc::downgrade(map));
+            self.queued_maps.insert(map.local.map_id, Rc::downgrade(pusher));
         } else {
-            map.broadcast_position.set(log_end);
+            pusher.broadcast_position.set(log_end);
         }
     }
 
     /// Broadcasts pending map writes when they are due. The first write is sent immediately, and writes that
     /// follow it are batched into rounds.
-    pub(super) fn advance(&mut self, node: &MessagingNode, turn: &mut Turn) {
+    pub(crate) fn advance(&mut self, node: &MessagingNode, turn: &mut Turn) {
         if self.queued_maps.is_empty() && self.last_round.is_empty() {
             return;
         }
@@ -103,12 +104,12 @@ impl Broadcasts {
         }
     }
 
-    pub(super) fn is_queued(&self, map: &Replication) -> bool {
-        self.queued_maps.contains_key(&map.local_map.map_id)
+    pub(crate) fn is_queued(&self, pusher: &Pusher) -> bool {
+        self.queued_maps.contains_key(&pusher.map.local.map_id)
     }
 
     /// Sends one round of broadcasts, and returns the number of bytes sent.
-    pub(super) fn send_round(&mut self, node: &MessagingNode) -> usize {
+    pub(crate) fn send_round(&mut self, node: &MessagingNode) -> usize {
         let mut sent_bytes = 0;
         let mut sent_writes = 0;
         for _ in 0..MAX_ROUND_BROADCASTS {
@@ -140,25 +141,26 @@ impl Broadcasts {
 
     /// Takes as many pending map writes as fit into one broadcast. Also returns the maps to which those writes
     /// belong.
-    fn take_changes(&mut self) -> (Vec<MapChanges>, Vec<Weak<Replication>>) {
+    fn take_changes(&mut self) -> (Vec<MapChanges>, Vec<Weak<Pusher>>) {
         let mut changes = Vec::new();
         let mut maps = Vec::new();
         let mut used_bytes = 0;
         while let Some((_, first_map)) = self.queued_maps.first_key_value() {
-            let Some(map) = first_map.upgrade() else {
+            let Some(pusher) = first_map.upgrade() else {
                 self.queued_maps.pop_first();
                 continue;
             };
+            let map = &pusher.map;
             // A broadcast has no single receiver, so only this node's limit on the message size applies.
             let max_bytes = map.max_page_size(usize::MAX);
             let Some(free_bytes) = max_bytes.checked_sub(used_bytes) else { break };
 
-            let (writes, is_map_done) = take_writes(&map, free_bytes);
+            let (writes, is_map_done) = take_writes(&pusher, free_bytes);
             if !writes.is_empty() {
                 let write_bytes: usize = writes.iter().map(Write::size).sum();
-                used_bytes += MAP_CHANGES_OVERHEAD + map.local_map.name.len() + write_bytes;
-                changes.push(MapChanges { name: map.name(), fingerprint: map.local_map.fingerprint, writes });
-                maps.push(Rc::downgrade(&map));
+                used_bytes += MAP_CHANGES_OVERHEAD + map.local.name.len() + write_bytes;
+                changes.push(MapChanges { name: map.name(), fingerprint: map.local.fingerprint, writes });
+                maps.push(Rc::downgrade(&pusher));
             }
 
             if !is_map_done {
@@ -170,22 +172,22 @@ impl Broadcasts {
     }
 }
 
-/// Takes the next writes to broadcast from the write log of `map`. Also returns whether these are the last writes.
-fn take_writes(map: &Replication, max_bytes: usize) -> (Vec<Write>, bool) {
-    let contents = map.local_map.contents();
-    let start = map.broadcast_position.get();
+/// Takes the next writes to broadcast from the write log of a map. Also returns whether these are the last writes.
+fn take_writes(pusher: &Pusher, max_bytes: usize) -> (Vec<Write>, bool) {
+    let contents = pusher.map.local.contents();
+    let start = pusher.broadcast_position.get();
     // Writes that have left the log can no longer be broadcast, so each holder must be contacted directly.
     if start < contents.log.start() {
-        map.send_directly_before.set(contents.log.start());
+        pusher.send_directly_before.set(contents.log.start());
     }
 
     let (writes, end) = contents.batch(start, max_bytes);
     let is_batch_empty = end == start;
     let is_done = is_batch_empty || end >= contents.log.end();
-    map.broadcast_position.set(if is_done { contents.log.end() } else { end });
+    pusher.broadcast_position.set(if is_done { contents.log.end() } else { end });
 
     // The next turn trims the broadcast writes from the log.
-    map.local_map.schedule();
+    pusher.map.local.schedule();
     (writes, is_done)
 }
 
@@ -207,9 +209,9 @@ fn round_interval(node: &MessagingNode, sent_bytes: usize) -> Duration {
 ///
 /// Large broadcasts share a single queue limit, and one slow member can exhaust that limit. Each link has its
 /// own limit, so direct sends can still succeed.
-fn send_directly(maps: &[Weak<Replication>]) {
-    for map in maps.iter().filter_map(Weak::upgrade) {
-        map.send_directly_before.set(map.broadcast_position.get());
-        map.local_map.schedule();
+fn send_directly(maps: &[Weak<Pusher>]) {
+    for pusher in maps.iter().filter_map(Weak::upgrade) {
+        pusher.send_directly_before.set(pusher.broadcast_position.get());
+        pusher.map.local.schedule();
     }
 }

@@ -1,5 +1,4 @@
-//! Determines the "last sync" of a map's file: the time until which all *holders* received its writes. The holders
-//! are the other nodes that have the map open.
+//! Determines the "last sync" of a map's file: the time until which all holders received its writes.
 //!
 //! An entry of an outdated file is dropped if it is older than the last sync and a more recent copy lacks it.
 //! The last sync must therefore not advance while a holder is absent that may return with its own file.
@@ -118,5 +117,69 @@ impl Absences {
         self.contacts.retain(|_, contact| !contact.is_absent || contact.last_sync >= cutoff);
         self.last_sync_before_restart.take_if(|last_sync| *last_sync < cutoff);
         self.alone_since.take_if(|last_sync| *last_sync < cutoff);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use memberlist_protocol::membership::NodeId;
+
+    use super::*;
+    use crate::maps::holders::{Holder, Presence};
+
+    const LOG_END: u64 = 5;
+
+    /// Records at `now` that one holder is reachable, and has confirmed the writes before `confirmed`.
+    fn meet_holder(absences: &mut Absences, confirmed: u64, now: u64) {
+        let mut holder = Holder::new(LOG_END);
+        holder.presence = Presence::Reachable;
+        holder.confirm_up_to(confirmed);
+        let mut holders = Holders::new(0);
+        holders.all.insert(NodeId::new("peer", 1), holder);
+        absences.record_present_holders(&holders, LOG_END, now);
+    }
+
+    #[test]
+    fn restarted_node_assumes_an_absence_until_a_holder_has_all_writes() {
+        let mut absences = Absences::after_restart(10, false);
+        meet_holder(&mut absences, LOG_END - 1, 20);
+        assert_eq!(absences.earliest(), Some(10));
+        meet_holder(&mut absences, LOG_END, 30);
+        assert_eq!(absences.earliest(), None);
+    }
+
+    #[test]
+    fn writes_after_the_last_sync_of_a_file_count_as_missed_for_the_whole_retention() {
+        let mut absences = Absences::after_restart(10, true);
+        meet_holder(&mut absences, LOG_END, 30);
+        absences.forget_absences_before(10);
+        assert_eq!(absences.earliest(), Some(10));
+        absences.forget_absences_before(11);
+        assert_eq!(absences.earliest(), None);
+    }
+
+    #[test]
+    fn holder_with_a_gap_is_absent_since_it_last_had_all_writes() {
+        let mut absences = Absences::after_restart(10, false);
+        meet_holder(&mut absences, LOG_END, 30);
+        meet_holder(&mut absences, LOG_END - 1, 40);
+        absences.forget_absences_before(29);
+        assert_eq!(absences.earliest(), Some(29));
+        absences.forget_absences_before(30);
+        assert_eq!(absences.earliest(), None);
+    }
+
+    #[test]
+    fn node_is_isolated_if_all_holders_are_absent_and_one_is_dead() {
+        let is_isolated = |states: &[[bool; 2]]| {
+            let mut absences = Absences::after_restart(0, false);
+            for (name, &[is_absent, is_dead]) in ["a", "b"].into_iter().zip(states) {
+                absences.contacts.insert(name.into(), Contact { last_sync: 0, is_absent, is_dead });
+            }
+            absences.is_isolated()
+        };
+        assert!(is_isolated(&[[true, true], [true, false]]));
+        assert!(!is_isolated(&[[true, true], [false, false]]));
+        assert!(!is_isolated(&[[true, false], [true, false]]));
     }
 }

@@ -1,5 +1,5 @@
-//! Refreshes a map on demand. A refresh fetches missing writes from every reachable member that has the map
-//! open. Such a member is called a *holder*. A node refreshes a map before it takes over a scheduled job.
+//! Refreshes a map on demand, by fetching the missing writes from every reachable holder. A node refreshes a map before
+//! it takes over a scheduled job.
 
 use std::pin::pin;
 use std::time::Instant;
@@ -9,31 +9,31 @@ use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::membership::NodeId;
 use tokio::time::timeout_at;
 
-use super::replication::Replication;
-use super::transfer::PullError;
+use super::Search;
 use crate::maps::holders::MAX_DIRECT_HOLDERS;
+use crate::maps::pulling::PullError;
 use crate::public_types::{FlushReport, MissingReason};
 
 /// The result of the pull from each member that a refresh has considered.
 type PullResults = SortedMap<NodeId, Result<(), MissingReason>>;
 
-impl Replication {
+impl Search {
     /// Fetches missing writes from all reachable members that have, or may have, the map open. The returned
     /// report lists a member as confirmed if this node has received all of that member's writes.
-    pub(super) async fn refresh(&self, deadline: Instant) -> FlushReport {
+    pub(crate) async fn refresh(&self, deadline: Instant) -> FlushReport {
         let mut results = PullResults::new();
         let _ = timeout_at(deadline.into(), self.pull_from_all(&mut results)).await;
 
-        let mut report = FlushReport::empty(self.local_map.sync_state());
+        let mut report = FlushReport::empty(self.map.local.sync_state());
         for (id, result) in results {
-            if self.node.core.live_member(&id).is_none() {
+            if self.map.node.core.live_member(&id).is_none() {
                 continue;
             }
             match result {
-                Ok(()) if self.holder(&id).is_some() => report.confirmed.push(id),
+                Ok(()) if self.map.holder(&id).is_some() => report.confirmed.push(id),
                 // The member does not have the map open.
                 Ok(()) => {}
-                Err(_) if self.node.core.view().is_unreachable(id.name()) => report.unreachable.push(id),
+                Err(_) if self.map.node.core.view().is_unreachable(id.name()) => report.unreachable.push(id),
                 Err(reason) => report.missing.push((id, reason)),
             }
         }
@@ -52,7 +52,7 @@ impl Replication {
 
             // Each member counts as timed out until its pull has another result.
             results.extend(members.iter().map(|id| (id.clone(), Err(MissingReason::Timeout))));
-            members.retain(|id| !self.node.core.view().is_unreachable(id.name()));
+            members.retain(|id| !self.map.node.core.view().is_unreachable(id.name()));
 
             let pulls = futures_util::stream::iter(members).map(async |id| (self.greet(&id).await, id));
             let mut pulls = pin!(pulls.buffer_unordered(MAX_DIRECT_HOLDERS));
@@ -70,10 +70,10 @@ impl Replication {
 
     /// Returns the live members that are holders, or have not yet answered whether they are.
     fn possible_holders(&self) -> Vec<NodeId> {
-        let holders = self.holders.borrow();
-        let search = self.search.borrow();
-        let unasked = search.unasked.keys().filter(|id| !holders.all.contains_key(id));
+        let holders = self.map.holders.borrow();
+        let unasked = self.unasked.borrow();
+        let unasked = unasked.keys().filter(|id| !holders.all.contains_key(id));
         let candidates = holders.all.keys().chain(unasked);
-        candidates.filter(|id| self.node.core.live_member(id).is_some()).cloned().collect()
+        candidates.filter(|id| self.map.node.core.live_member(id).is_some()).cloned().collect()
     }
 }

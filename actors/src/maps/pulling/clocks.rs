@@ -1,4 +1,4 @@
-//! Compares this node's wall clock with the clock of a *holder*, which is another node that has a map open.
+//! Compares this node's wall clock with the clock of a holder.
 //!
 //! A new write overrides the writes that its node has seen, even if their timestamps are from a clock that is
 //! ahead. A node never modifies the timestamps that it receives, because they are part of the map's checksum.
@@ -12,31 +12,29 @@
 //! If a node's clock is set back by more than the TTL, the node lowers its expiry cutoff and pulls the
 //! entries again.
 
-use std::time::{Duration, Instant};
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Instant;
 
 use memberlist_protocol::membership::NodeId;
 
-use super::replication::Replication;
-use crate::maps::job::Turn;
 use crate::maps::local_map::{LocalMap, MAX_CLOCK_SKEW, MIN_CLOCK_TOLERANCE};
+use crate::maps::map_core::MapCore;
 use crate::maps::wire::Profile;
 use crate::runtime::{LogLine, log, logs, now};
 
 const MICROS_PER_SECOND: i128 = 1_000_000;
 
-/// How often an unsynced copy checks whether this node's clock has been set.
-const STEP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
 /// The wall clock and the monotonic clock at the same moment.
 #[derive(Clone, Copy)]
-pub(super) struct ClockReading {
+struct ClockReading {
     /// Microseconds since 1970.
     wall: u64,
     monotonic: Instant,
 }
 
 impl ClockReading {
-    pub(super) fn of(local_map: &LocalMap) -> Self {
+    fn of(local_map: &LocalMap) -> Self {
         Self { wall: local_map.now(), monotonic: now() }
     }
 
@@ -52,8 +50,8 @@ impl ClockReading {
 #[derive(Clone, Copy)]
 pub(super) struct ClockSkew {
     /// By how much the peer's clock is ahead, in microseconds.
-    peer_offset: i128,
-    tolerance: i128,
+    pub(super) peer_offset: i128,
+    pub(super) tolerance: i128,
     /// Whether the clocks would agree if this node's clock had not been set since it last agreed with a peer.
     /// It is `None` if this node's clock has never agreed with a peer.
     pub(super) is_from_local_step: Option<bool>,
@@ -73,29 +71,24 @@ impl ClockSkew {
     }
 }
 
-impl Replication {
-    /// Retries the failed requests if this node's clock was set since the last turn, because a wrong clock may have
-    /// caused the failures.
-    pub(super) fn retry_if_clock_was_set(&self, turn: &mut Turn) {
-        if !self.is_filled() {
-            turn.wake_at(turn.now + STEP_CHECK_INTERVAL);
-        }
+pub(super) struct Clocks {
+    map: Rc<MapCore>,
+    /// This node's clock when it last agreed with the clock of a peer.
+    agreed_clock: Cell<Option<ClockReading>>,
+    clock_at_last_turn: Cell<ClockReading>,
+}
 
-        let clock = ClockReading { wall: self.local_map.now(), monotonic: turn.now };
+impl Clocks {
+    pub(super) fn new(map: Rc<MapCore>) -> Self {
+        let clock_at_last_turn = Cell::new(ClockReading::of(&map.local));
+        Self { map, agreed_clock: Cell::new(None), clock_at_last_turn }
+    }
+
+    /// Returns by how many microseconds this node's clock was set forward since the last turn, if it was set.
+    pub(super) fn take_step(&self, now: Instant) -> Option<i128> {
+        let clock = ClockReading { wall: self.map.local.now(), monotonic: now };
         let step = clock.step_since(self.clock_at_last_turn.replace(clock));
-        if step.abs() <= i128::from(MIN_CLOCK_TOLERANCE) {
-            return;
-        }
-
-        self.search.borrow_mut().job.reset_backoff();
-        for holder in self.holders.borrow_mut().all.values_mut() {
-            holder.confirm_job.reset_backoff();
-            holder.pull_job.reset_backoff();
-        }
-        // A clock that was ahead has let entries expire too early.
-        if step < 0 {
-            self.next_repair.set(turn.now);
-        }
+        (step.abs() > i128::from(MIN_CLOCK_TOLERANCE)).then_some(step)
     }
 
     /// Compares the peer's clock with this node's clock. Returns and logs a difference that exceeds the tolerance.
@@ -103,8 +96,8 @@ impl Replication {
     ///
     /// If the clocks agree closely, stores the local reading. That reading later shows whether this node's clock was
     /// set, which is called a *step*.
-    pub(super) fn compare_clocks(&self, from: &NodeId, peer: &Profile, sent_at: u64) -> Option<ClockSkew> {
-        let local = ClockReading::of(&self.local_map);
+    pub(super) fn compare(&self, from: &NodeId, peer: &Profile, sent_at: u64) -> Option<ClockSkew> {
+        let local = ClockReading::of(&self.map.local);
         // The peer read its clock between the request and the response, so any time in that range is no offset.
         let time_after_response = peer.clock.saturating_sub(local.wall);
         let time_before_request = sent_at.saturating_sub(peer.clock);
@@ -130,18 +123,18 @@ impl Replication {
 
     /// Returns by how many microseconds the clocks may differ: the shorter TTL of the two copies, within limits.
     fn clock_tolerance(&self, peer: &Profile) -> i128 {
-        let local_ttl = self.local_map.ttl().unwrap_or(u64::MAX);
+        let local_ttl = self.map.local.ttl().unwrap_or(u64::MAX);
         let peer_ttl = peer.ttl.unwrap_or(u64::MAX);
         i128::from(local_ttl.min(peer_ttl).clamp(MIN_CLOCK_TOLERANCE, MAX_CLOCK_SKEW))
     }
 
     fn log_skew(&self, from: &NodeId, peer_offset: i128) {
-        let name = &*self.local_map.name;
+        let name = &*self.map.local.name;
         let peer = logs::node(from);
         let seconds_ahead = peer_offset / MICROS_PER_SECOND;
-        let line = LogLine::MapClock.of(self.subject_with(from));
+        let line = LogLine::MapClock.of(self.map.subject_with(from));
         log!(
-            self.node.core, line, warn, name, %peer, seconds_ahead,
+            self.map.node.core, line, warn, name, %peer, seconds_ahead,
             "a holder's clock differs from this node's"
         );
     }

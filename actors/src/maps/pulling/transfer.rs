@@ -12,9 +12,10 @@ use memberlist_protocol::sync::lww_map::eviction::Cutoffs;
 use memberlist_protocol::sync::lww_map::{Digest, Key, Page, Write};
 use tokio::task::yield_now;
 
-use super::replication::{MAX_PAGE_BYTES, Replication};
+use super::Puller;
 use crate::maps::local_map::budget::Writer;
 use crate::maps::local_map::writes::{DEFAULT_TIME, Merged};
+use crate::maps::map_core::MAX_PAGE_BYTES;
 use crate::maps::wire::Fetched;
 use crate::metrics::DropReason;
 use crate::public_types::{AskError, Cause, MissingReason, NotSent};
@@ -41,7 +42,7 @@ const BUCKET_BYTES: usize = 9;
 type PeerKeys = BTreeMap<Key, u64>;
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum PullError {
+pub(crate) enum PullError {
     #[error("the member does not have the value open")]
     NotOpen,
     #[error("the member has incompatible types: {why}")]
@@ -79,7 +80,7 @@ pub(super) struct Transfer {
     pub(super) lists_keys: bool,
 }
 
-impl Replication {
+impl Puller {
     /// Fetches the writes that differ between the peer's copy of the map and this node's copy. The writes are
     /// fetched and merged one page at a time. If `lists_keys` is set, returns all of the peer's keys.
     ///
@@ -91,7 +92,7 @@ impl Replication {
         fetch_page: impl AsyncFn(Digest, Option<Vec<u8>>) -> Result<Fetched, PullError>,
     ) -> Result<PeerKeys, PullError> {
         let digest = self.digest_for(from, transfer);
-        let gap_at_start = self.local_map.contents().history.gap;
+        let gap_at_start = self.map.local.contents().history.gap;
 
         let mut remaining_bytes = self.max_transfer_size();
         let mut last_progress = now();
@@ -108,7 +109,7 @@ impl Replication {
             }
 
             // A concurrent pull may have dropped the provisional entries, which this peer still has.
-            let has_history_changed = self.local_map.contents().history.gap != gap_at_start;
+            let has_history_changed = self.map.local.contents().history.gap != gap_at_start;
             let is_dropping_provisional = Rc::strong_count(&self.provisional_sweeps) > 1;
             if has_history_changed || is_dropping_provisional {
                 return Err(PullError::Interrupted);
@@ -146,27 +147,27 @@ impl Replication {
             return Digest::default();
         }
 
-        let peer_max_message = self.holder(peer).map_or(usize::MAX, |holder| holder.max_message);
-        let max_message = self.node.shared.max_message().min(peer_max_message);
+        let peer_max_message = self.map.holder(peer).map_or(usize::MAX, |holder| holder.max_message);
+        let max_message = self.map.node.shared.max_message().min(peer_max_message);
         // The digest may use at most a quarter of a message.
         let max_buckets = max_message / 4 / BUCKET_BYTES;
-        self.local_map
-            .update(|contents, _| contents.digest_within(transfer.since, transfer.cutoffs, max_buckets))
+        let Transfer { since, cutoffs, .. } = *transfer;
+        self.map.local.update(|contents, _| contents.digest_within(since, cutoffs, max_buckets))
     }
 
     fn max_transfer_size(&self) -> usize {
         // A node of version 0.1.2 also sends its expired writes, and may hold twice `max_shared_state`.
-        let max_map_size = self.local_map.limit(Writer::Peer).max(self.node.core.config.max_shared_state);
+        let max_map_size = self.map.local.limit(Writer::Peer).max(self.map.node.core.config.max_shared_state);
         max_map_size.saturating_mul(MAX_TRANSFER_FACTOR).saturating_add(TRANSFER_ALLOWANCE)
     }
 
     /// Merges the writes of one page. The peer has omitted `oversized` further writes, which count as refused.
     fn merge_page(&self, from: &NodeId, transfer: &Transfer, writes: Vec<Write>, oversized: u16) -> Merged {
-        let mut merged = self.local_map.merge(writes, transfer.trusts_timestamps);
+        let mut merged = self.map.local.merge(writes, transfer.trusts_timestamps);
         merged.oversized += usize::from(oversized);
         // Writes that have expired on this node do not count as refused.
         merged.expired = 0;
-        self.report_refusals(from, merged);
+        self.map.report_refusals(from, merged);
         merged
     }
 
@@ -186,12 +187,12 @@ impl Replication {
         drop_in_background(peer_keys, len);
 
         if dropped > 0 {
-            self.node.core.counters.count_drops(DropReason::ExpiredWrite, dropped);
-            let name = &*self.local_map.name;
+            self.map.node.core.counters.count_drops(DropReason::ExpiredWrite, dropped);
+            let name = &*self.map.local.name;
             let peer = logs::node(from);
-            let line = LogLine::MapOutdated.of(self.subject());
+            let line = LogLine::MapOutdated.of(self.map.subject());
             log!(
-                self.node.core, line, warn, name, %peer, dropped,
+                self.map.node.core, line, warn, name, %peer, dropped,
                 "dropped entries restored from an old file because a fresher holder lacks them"
             );
         }
@@ -201,21 +202,16 @@ impl Replication {
     /// of them had a value.
     async fn forget_unconfirmed_writes(&self, before: u64, peer_keys: &PeerKeys) -> usize {
         let _sweeping = self.provisional_sweeps.clone();
-        // A default value has the earliest timestamp, but may just have been written.
-        let restored_times = DEFAULT_TIME + 1..before;
-        let is_unconfirmed = |write: &Write| {
-            restored_times.contains(&write.time()) && !peer_keys.contains_key(&write.shared_key())
-        };
 
         let mut dropped = 0;
         let mut cursor = None;
         loop {
-            cursor = self.local_map.update(|contents, _| {
+            cursor = self.map.local.update(|contents, _| {
                 let Page { mut writes, next } =
                     contents.map.page(&Digest::default(), cursor.as_deref(), MAX_PAGE_BYTES);
-                writes.retain(is_unconfirmed);
+                writes.retain(|write| is_unconfirmed(write, before, peer_keys));
                 dropped += writes.iter().filter(|write| write.value().is_some()).count();
-                self.local_map.with_accounting(contents, |contents| {
+                self.map.local.with_accounting(contents, |contents| {
                     for write in &writes {
                         contents.forget(write);
                     }
@@ -227,5 +223,36 @@ impl Replication {
             }
             yield_now().await;
         }
+    }
+}
+
+/// Returns whether a write was restored from before the time `before`, and the peer lacks its key.
+fn is_unconfirmed(write: &Write, before: u64, peer_keys: &PeerKeys) -> bool {
+    // A default value has the earliest timestamp, but may just have been written.
+    let restored_times = DEFAULT_TIME + 1..before;
+    restored_times.contains(&write.time()) && !peer_keys.contains_key(&write.shared_key())
+}
+
+#[cfg(test)]
+mod tests {
+    use memberlist_protocol::sync::lww_map::LwwMap;
+
+    use super::*;
+
+    #[test]
+    fn restored_write_is_kept_if_it_is_recent_or_the_peer_has_its_key() {
+        let write_at = |time| LwwMap::default().write(b"key", Some(b"value"), time);
+        assert!(is_unconfirmed(&write_at(99), 100, &PeerKeys::new()));
+        assert!(!is_unconfirmed(&write_at(100), 100, &PeerKeys::new()));
+
+        let peer_keys = PeerKeys::from([(write_at(1).shared_key(), 1)]);
+        assert!(!is_unconfirmed(&write_at(99), 100, &peer_keys));
+    }
+
+    #[test]
+    fn default_value_is_never_dropped() {
+        let default_value = LwwMap::default().write(b"key", Some(b"value"), DEFAULT_TIME);
+        assert_eq!(default_value.time(), DEFAULT_TIME);
+        assert!(!is_unconfirmed(&default_value, 100, &PeerKeys::new()));
     }
 }

@@ -1,5 +1,5 @@
 //! Fetches missing writes from a peer into this node's copy of a map. This operation is called a pull. It is
-//! used for the initial sync, for repair and for handoff. A peer that has the map open is called a *holder*.
+//! used for the initial sync, for repair and for handoff.
 //!
 //! A pull has these steps:
 //!
@@ -26,33 +26,48 @@
 //! delivers nothing new for 30 seconds, or if it exceeds four times the map's size limit plus 4 MiB. Failed
 //! pulls are retried with backoff.
 //!
-//! A pull also serves two special cases. It [*fills*](super::fill) a new copy with all entries of a synced holder.
+//! A pull also serves two special cases. It [*fills*](fill) a new copy with all entries of a synced holder.
 //! It drops [*provisional*](crate::maps::history) entries, which come from an old file, if a more recent copy lacks them.
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::sync::lww_map::Digest;
 use memberlist_protocol::sync::lww_map::eviction::Cutoffs;
-use tokio::sync::SemaphorePermit;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::clocks::ClockSkew;
-use super::fill::Fill;
-use super::replication::{MAX_PULLS, Replication};
-use super::transfer::{PullError, Transfer};
-use crate::maps::history::History;
-use crate::maps::holders::Holders;
-use crate::maps::job::Turn;
-use crate::maps::legacy::{Pull, Pulled};
-use crate::maps::local_map::writes::DEFAULT_TIME;
-use crate::maps::wire::{Capacity, Fetch, FetchKept, Fetched, Greet, Greeting, Profile};
+use self::clocks::{ClockSkew, Clocks};
+use self::eviction::Eviction;
+use self::fill::Fill;
+pub(super) use self::transfer::PullError;
+use self::transfer::Transfer;
+use super::history::History;
+use super::holders::Holders;
+use super::job::Turn;
+use super::legacy::{Pull, Pulled};
+use super::local_map::writes::DEFAULT_TIME;
+use super::map_core::MapCore;
+use super::wire::{Capacity, Fetch, FetchKept, Fetched, Greet, Greeting, Profile};
 use crate::metrics::DropReason;
 use crate::public_types::MissingReason;
 use crate::runtime::{LogLine, after, log, logs, now};
 
-pub(super) const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
+mod blame;
+mod clocks;
+mod eviction;
+mod fill;
+mod transfer;
+
+/// Maximum number of peers from which one map's entries are fetched concurrently.
+const MAX_PULLS: u32 = 3;
+
+/// How often an unsynced copy checks whether this node's clock has been set.
+const STEP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long pulls from a peer must keep failing before a warning is logged. Earlier failures are logged at
@@ -63,6 +78,20 @@ const MAX_PULL_BACKOFF: Duration = Duration::from_secs(30);
 
 /// A key that sorts after practically all other keys.
 const END_OF_KEY_RANGE: [u8; 16] = [u8::MAX; 16];
+
+/// Fetches the writes that this node's copy of one map lacks.
+pub(super) struct Puller {
+    map: Rc<MapCore>,
+    pub(super) fill: Fill,
+    pub(super) eviction: Eviction,
+    clocks: Clocks,
+    /// Limits the number of peers from which the map's entries are fetched concurrently.
+    pull_permits: Semaphore,
+    /// The time of the next anti-entropy comparison with a random holder.
+    next_repair: Cell<Instant>,
+    /// Counts, through its reference count, the running tasks that drop provisional entries.
+    provisional_sweeps: Rc<()>,
+}
 
 /// The writes that both copies of a map keep, and that a pull therefore compares.
 struct CommonWrites {
@@ -76,15 +105,46 @@ struct CommonWrites {
     peer_capacity: Option<Capacity>,
 }
 
-impl Replication {
+impl Puller {
+    pub(super) fn new(map: Rc<MapCore>) -> Self {
+        Self {
+            fill: Fill::new(map.clone()),
+            eviction: Eviction::new(map.clone()),
+            clocks: Clocks::new(map.clone()),
+            pull_permits: Semaphore::new(MAX_PULLS as usize),
+            next_repair: Cell::new(after(map.node.core.config.push_pull_interval)),
+            provisional_sweeps: Rc::default(),
+            map,
+        }
+    }
+
+    /// Retries the failed requests if this node's clock was set since the last turn, because a wrong clock may have
+    /// caused the failures.
+    pub(super) fn retry_if_clock_was_set(&self, turn: &mut Turn) {
+        if !self.fill.is_complete() {
+            turn.wake_at(turn.now + STEP_CHECK_INTERVAL);
+        }
+
+        let Some(step) = self.clocks.take_step(turn.now) else { return };
+        self.fill.search_job.borrow_mut().reset_backoff();
+        for holder in self.map.holders.borrow_mut().all.values_mut() {
+            holder.confirm_job.reset_backoff();
+            holder.pull_job.reset_backoff();
+        }
+        // A clock that was ahead has let entries expire too early.
+        if step < 0 {
+            self.next_repair.set(turn.now);
+        }
+    }
+
     /// Starts the pulls that are due.
-    pub(super) fn plan_pulls(self: &Rc<Self>, turn: &mut Turn) {
-        let mut holders = self.holders.borrow_mut();
+    pub(super) fn plan(self: &Rc<Self>, turn: &mut Turn) {
+        let mut holders = self.map.holders.borrow_mut();
         self.plan_periodic_repair(&mut holders, turn);
 
         for (id, holder) in holders.members_mut() {
             // The greeting at the start of a pull notifies the holder that this copy is complete.
-            let is_notice_due = holder.is_sync_notice_due() && self.is_filled();
+            let is_notice_due = holder.is_sync_notice_due() && self.fill.is_complete();
             let needs_pull = holder.is_pull_due || holder.pulls_fail_since.is_some() || is_notice_due;
             if !needs_pull {
                 continue;
@@ -93,7 +153,7 @@ impl Replication {
             let Some(attempt) = holder.pull_job.try_start(turn, MAX_PULL_BACKOFF) else { continue };
             holder.is_pull_due = false;
             let id = id.clone();
-            self.spawn(attempt, async move |this| {
+            self.map.spawn(self, attempt, async move |this| {
                 let _ = this.pull(&id).await;
             });
         }
@@ -102,7 +162,7 @@ impl Replication {
     /// Periodically marks a random holder for a pull. The regular push/pull is not enough, because it rarely
     /// picks a holder if few members have the map open.
     fn plan_periodic_repair(&self, holders: &mut Holders, turn: &mut Turn) {
-        let interval = self.node.core.config.push_pull_interval;
+        let interval = self.map.node.core.config.push_pull_interval;
         if interval.is_zero() || holders.all.is_empty() {
             return;
         }
@@ -114,38 +174,41 @@ impl Replication {
         self.next_repair.set(next_repair);
         turn.wake_at(next_repair);
 
-        let Some(id) = holders.pick_random(&self.node.shared.core, |_| true) else { return };
+        let Some(id) = holders.pick_random(&self.map.node.shared.core, |_| true) else { return };
         if let Some(holder) = holders.all.get_mut(&id) {
             holder.is_pull_due = true;
         }
     }
 
+    /// Records that a push/pull has compared the copies, which replaces the next periodic comparison.
+    pub(super) fn postpone_repair(&self) {
+        self.next_repair.set(after(self.map.node.core.config.push_pull_interval));
+    }
+
     /// Schedules a fetch of missing writes from member `id`, which is known to have the map open.
     pub(super) fn pull_later(&self, id: &NodeId) {
-        if let Some(mut holder) = self.track_holder(id) {
+        if let Some(mut holder) = self.map.track_holder(id) {
             holder.is_pull_due = true;
-            self.local_map.schedule();
+            self.map.local.schedule();
         }
     }
 
     /// Fetches from member `from` every write that this node's copy lacks, and merges those writes. Then records the
     /// result for that holder, or forgets the member if it does not have the map open.
     pub(super) async fn pull(&self, from: &NodeId) -> Result<(), PullError> {
-        let is_legacy = self
-            .node
-            .core
-            .live_member(from)
-            .is_some_and(|member| !self.node.shared.both_have_version_4(&member));
+        let node = &self.map.node;
+        let member = node.core.live_member(from);
+        let is_legacy = member.is_some_and(|member| !node.shared.both_have_version_4(&member));
         // This is `None` for an unknown holder, and `Some(None)` until the holder has identified its copy. It changes
         // when the peer becomes a known holder, and when it reports a new copy.
-        let known_copy = || self.holder(from).map(|holder| holder.copy_id());
+        let known_copy = || self.map.holder(from).map(|holder| holder.copy_id());
         let known_copy_before = known_copy();
 
         let result = if is_legacy { self.pull_legacy(from).await } else { self.greet_and_fetch(from).await };
 
         match &result {
             Ok(()) => {
-                if let Some(mut holder) = self.holder(from) {
+                if let Some(mut holder) = self.map.holder(from) {
                     holder.pulls_fail_since = None;
                     holder.pull_job.reset_backoff();
                 }
@@ -154,22 +217,22 @@ impl Replication {
             Err(PullError::NotOpen) if is_legacy => {}
             // The member has opened the map and introduced itself after it sent this response.
             Err(PullError::NotOpen) if known_copy() != known_copy_before => {}
-            Err(PullError::NotOpen) => self.forget_holder(from),
+            Err(PullError::NotOpen) => self.map.forget_holder(from),
             Err(error) => self.report_failed_pull(from, error),
         }
-        self.local_map.schedule();
+        self.map.local.schedule();
         result
     }
 
     /// Exchanges descriptions of the two copies with a peer, and fetches the differences. If this copy is filled, its
-    /// description serves as the *sync notice*, after which the peer's flushes wait for this copy.
+    /// description serves as the sync notice, after which the peer's flushes wait for this copy.
     async fn greet_and_fetch(&self, from: &NodeId) -> Result<(), PullError> {
         let (local_profile, greeting) = self.exchange_greetings(from).await?;
-        let skew = self.compare_clocks(from, &greeting.profile, local_profile.clock);
+        let skew = self.clocks.compare(from, &greeting.profile, local_profile.clock);
         let result = self.fetch_differences(from, &local_profile, &greeting, skew).await;
 
         if let Err(PullError::Refused(MissingReason::Full)) = result {
-            self.make_room();
+            self.fill.make_room();
         }
 
         let was_described_as_synced = local_profile.is_synced;
@@ -179,19 +242,19 @@ impl Replication {
 
         // The peer now regards this copy as synced, which may be wrong if the copy has refused the peer's writes.
         if let Err(PullError::Refused(reason)) = result {
-            if greeting.profile.is_synced {
-                self.lose_sync_if_at_fault(from, skew, reason).await;
+            if greeting.profile.is_synced && blame::is_at_fault(&self.map, skew, reason).await {
+                self.fill.lose_sync(from, reason);
             }
             // A flush on the peer may be waiting for this pull, and must not fail because of the refusal. The
             // peer must therefore learn that this copy is no longer synced.
-            if !self.is_filled() {
+            if !self.fill.is_complete() {
                 self.exchange_greetings(from).await?;
             }
         }
 
         // If this copy is still synced, the peer has received its notice.
-        if self.is_filled()
-            && let Some(mut holder) = self.holder(from)
+        if self.fill.is_complete()
+            && let Some(mut holder) = self.map.holder(from)
         {
             holder.needs_sync_notice = false;
         }
@@ -200,16 +263,17 @@ impl Replication {
 
     /// Describes this copy to a peer. Returns that description and the peer's response.
     async fn exchange_greetings(&self, from: &NodeId) -> Result<(Profile, Greeting), PullError> {
-        let profile = self.profile();
-        let wants_holders = !self.holders.borrow().are_many();
-        let request = Greet { name: self.name(), from: self.local_instance(), profile, wants_holders };
+        let profile = self.map.profile(self.fill.is_complete());
+        let wants_holders = !self.map.holders.borrow().are_many();
+        let request =
+            Greet { name: self.map.name(), from: self.map.local_instance(), profile, wants_holders };
         // If the request describes this copy as unsynced, the peer needs a sync notice later. Record that now, because
         // the request may arrive even if its response does not.
-        if let Some(mut holder) = self.holder(from) {
+        if let Some(mut holder) = self.map.holder(from) {
             holder.needs_sync_notice |= !request.profile.is_synced;
         }
 
-        let response = self.node.messaging.ask(from, &request, GREETING_TIMEOUT).await?;
+        let response = self.map.node.messaging.ask(from, &request, GREETING_TIMEOUT).await?;
         let greeting = response.ok_or(PullError::NotOpen)?;
         self.record_greeting(from, &request.profile, &greeting)?;
         Ok((request.profile, greeting))
@@ -223,16 +287,16 @@ impl Replication {
         greeting: &Greeting,
     ) -> Result<(), PullError> {
         let peer = &greeting.profile;
-        let type_mismatch = self.record_profile(from, peer);
+        let type_mismatch = self.map.record_profile(from, peer);
         if let Some(why) = type_mismatch {
             return Err(PullError::OtherTypes { why, is_open: peer.is_open });
         }
 
-        if let Some(mut holder) = self.holder(from) {
+        if let Some(mut holder) = self.map.holder(from) {
             // The holder may have been unknown when the request was sent, so this is recorded again.
             holder.needs_sync_notice |= !local_profile.is_synced;
             // The flag can be set only while this copy is unfilled. It then stays set while the peer is synced.
-            holder.was_synced_first = peer.is_synced && (holder.was_synced_first || !self.is_filled());
+            holder.was_synced_first = peer.is_synced && (holder.was_synced_first || !self.fill.is_complete());
             // Assume that the peer keeps no writes that this copy must wait for. `record_peer_cutoff` replaces this
             // value if the peer is synced and the clocks agree.
             holder.expired_before = Some(u64::MAX);
@@ -244,7 +308,7 @@ impl Replication {
         }
 
         for other_holder in &greeting.holders {
-            self.track_holder(&other_holder.id());
+            self.map.track_holder(&other_holder.id());
         }
         Ok(())
     }
@@ -268,29 +332,32 @@ impl Replication {
 
         // Only the expiry cutoff of a trusted peer counts for this copy's fill. Zero stands for no cutoff.
         let is_peer_trusted = peer.is_synced && skew.is_none();
-        let peer_cutoff = if is_peer_trusted { self.record_peer_cutoff(from, peer) } else { 0 };
+        let peer_cutoff = if is_peer_trusted { self.fill.record_peer_cutoff(from, peer) } else { 0 };
         let common = self.determine_common_writes(from, local_profile, greeting).await?;
         let _permits = self.acquire_permits().await;
 
-        let history = self.local_map.contents().history;
+        let history = self.map.local.contents().history;
         // If this copy started empty while an older copy existed, treat it as new and fill it from the older
         // copy.
-        let is_filling = !self.local_map.is_open_and_synced() || peer.history.origin < history.origin;
+        let is_filling = !self.map.local.is_open_and_synced() || peer.history.origin < history.origin;
         // If the clocks agree, a write from the future was made before a clock was corrected. Deferring that write
         // would fail all flushes of the peer until its time has come.
         let trusts_timestamps = skew.is_none();
         let was_outdated = self.reconcile(from, peer, history, &common, trusts_timestamps).await?;
 
         // An evicting copy makes room by itself, so only its evictions show whether the peer's entries have fitted.
-        if peer.is_synced && self.local_map.options.eviction.is_some() {
+        if peer.is_synced && self.map.local.options.eviction.is_some() {
             if let Some(capacity) = common.peer_capacity {
-                self.record_finished_pull(from, capacity.cutoffs);
+                self.eviction.record_finished_pull(from, capacity.cutoffs);
             }
-            self.check_capacity(common.peer_capacity)?;
+            // A rollout with too small a budget must stop, instead of losing the entries with the last old replica.
+            if self.eviction.is_too_small(common.peer_capacity) && !self.fill.is_complete() {
+                return Err(PullError::Refused(MissingReason::Full));
+            }
         }
         self.merge_history(peer.history, was_outdated);
         if is_filling && peer.is_synced {
-            self.record_fill(local_profile.expired_before.max(peer_cutoff));
+            self.fill.record(local_profile.expired_before.max(peer_cutoff));
         }
         Ok(())
     }
@@ -304,9 +371,9 @@ impl Replication {
         greeting: &Greeting,
     ) -> Result<CommonWrites, PullError> {
         let since = local_profile.expired_before.max(greeting.profile.expired_before);
-        self.local_map.highest_cutoff.fetch_max(since, Relaxed);
+        self.map.local.highest_cutoff.fetch_max(since, Relaxed);
 
-        Ok(match self.compare_evicting_copies(from, since).await? {
+        Ok(match self.eviction.compare(from, since).await? {
             Some(response) => CommonWrites {
                 since,
                 cutoffs: response.cutoffs,
@@ -333,12 +400,12 @@ impl Replication {
         trusts_timestamps: bool,
     ) -> Result<bool, PullError> {
         // Either copy may be outdated compared with the other. Its writes before the returned time are provisional.
-        let retention = self.local_map.retention();
+        let retention = self.map.local.retention();
         let outdated_before = history.outdated_before(&peer.history, retention);
         let peer_outdated_before = peer.history.outdated_before(&history, retention);
         let is_outdated = outdated_before.is_some();
 
-        let checksum = self.local_map.update(|contents, _| {
+        let checksum = self.map.local.update(|contents, _| {
             // If neither copy is outdated, this copy is about to receive any provisional entries of the peer. It adopts
             // the later of the two offline periods first, so that it never appears fresh while it has such entries.
             if !is_outdated && peer_outdated_before.is_none() {
@@ -369,13 +436,13 @@ impl Replication {
 
     fn page_request(&self, peer: &Profile, since: u64, digest: Digest, after: Option<Vec<u8>>) -> Fetch {
         Fetch {
-            name: self.name(),
+            name: self.map.name(),
             opening: peer.opening,
             since,
             gap: peer.history.gap,
             digest,
             after,
-            max_message: self.node.shared.max_message() as u64,
+            max_message: self.map.node.shared.max_message() as u64,
         }
     }
 
@@ -387,9 +454,9 @@ impl Replication {
     ) -> Result<Fetched, PullError> {
         let do_both_evict = common.peer_capacity.is_some();
         let response = if do_both_evict {
-            self.node.messaging.ask(from, &FetchKept(request, common.cutoffs), PAGE_TIMEOUT).await?
+            self.map.node.messaging.ask(from, &FetchKept(request, common.cutoffs), PAGE_TIMEOUT).await?
         } else {
-            self.node.messaging.ask(from, &request, PAGE_TIMEOUT).await?
+            self.map.node.messaging.ask(from, &request, PAGE_TIMEOUT).await?
         };
         response.ok_or(PullError::Interrupted)
     }
@@ -398,16 +465,16 @@ impl Replication {
     async fn pull_legacy(&self, from: &NodeId) -> Result<(), PullError> {
         // Version 0.1.2 has no greeting. Requesting the end of the key range is a cheap way to learn whether
         // the member is a holder.
-        let is_known_holder = self.holder(from).is_some();
+        let is_known_holder = self.map.holder(from).is_some();
         if !is_known_holder {
-            let smallest_digest = self.local_map.peek(|map| map.digest(1));
+            let smallest_digest = self.map.local.peek(|map| map.digest(1));
             self.fetch_legacy_page(from, smallest_digest, Some(END_OF_KEY_RANGE.to_vec())).await?;
         }
 
         let _permits = self.acquire_permits().await;
         let (history, since) =
-            self.local_map.update(|contents, _| (contents.history, contents.map.expired_before()));
-        let is_filling = !self.is_filled();
+            self.map.local.update(|contents, _| (contents.history, contents.map.expired_before()));
+        let is_filling = !self.fill.is_complete();
         // Version 0.1.2 accepts any timestamp, so deferring writes during the initial sync would lose them in
         // an upgrade.
         let transfer = Transfer {
@@ -433,7 +500,7 @@ impl Replication {
         let assumed_peer_history = History { gap: None, ..history };
         self.merge_history(assumed_peer_history, outdated_before.is_some());
         if is_filling {
-            self.record_fill(since);
+            self.fill.record(since);
         }
         Ok(())
     }
@@ -444,8 +511,8 @@ impl Replication {
         digest: Digest,
         after: Option<Vec<u8>>,
     ) -> Result<Fetched, PullError> {
-        let request = Pull { name: self.name(), types: self.local_map.types.to_bytes(), digest, after };
-        let (fingerprint, result) = match self.node.messaging.ask(from, &request, PAGE_TIMEOUT).await? {
+        let request = Pull { name: self.map.name(), types: self.map.local.types.to_bytes(), digest, after };
+        let (fingerprint, result) = match self.map.node.messaging.ask(from, &request, PAGE_TIMEOUT).await? {
             Pulled::Page(fingerprint, page) => (fingerprint, Ok(Fetched { page, oversized: 0 })),
             Pulled::OtherTypes(fingerprint, why) => {
                 (fingerprint, Err(PullError::OtherTypes { why, is_open: true }))
@@ -454,8 +521,8 @@ impl Replication {
         };
 
         let is_compatible = result.is_ok();
-        self.holders.borrow_mut().remember_types(fingerprint, is_compatible);
-        if let Some(mut holder) = self.track_holder(from) {
+        self.map.holders.borrow_mut().remember_types(fingerprint, is_compatible);
+        if let Some(mut holder) = self.map.track_holder(from) {
             holder.has_other_types = !is_compatible;
         }
         result
@@ -464,7 +531,7 @@ impl Replication {
     /// Acquires the semaphore permits that are needed to fetch entries from a peer. During the initial sync,
     /// only one transfer runs at a time, so that the same entries are not fetched from several peers.
     async fn acquire_permits(&self) -> Option<SemaphorePermit<'_>> {
-        let is_initial_sync = || !self.local_map.is_open() && self.fill.get() == Fill::Incomplete;
+        let is_initial_sync = || !self.map.local.is_open() && !self.fill.has_source();
         let count = if is_initial_sync() { MAX_PULLS } else { 1 };
         let mut permits = self.pull_permits.acquire_many(count).await.ok()?;
 
@@ -479,7 +546,7 @@ impl Replication {
     /// Updates this copy's history after all of a peer's writes have been fetched. `was_outdated` is true if this
     /// copy has just dropped the provisional entries that the peer lacks.
     fn merge_history(&self, peer_history: History, was_outdated: bool) {
-        self.local_map.update(|contents, _| {
+        self.map.local.update(|contents, _| {
             let origin = contents.history.origin.min(peer_history.origin);
             let gap = if was_outdated { peer_history.gap } else { contents.history.gap };
             contents.set_history(History { origin, gap });
@@ -489,21 +556,21 @@ impl Replication {
     /// Records since when pulls from a holder have been failing, which causes retries, and logs the failure.
     fn report_failed_pull(&self, from: &NodeId, error: &PullError) {
         let mut failing_since = None;
-        if let Some(mut holder) = self.holder(from) {
+        if let Some(mut holder) = self.map.holder(from) {
             failing_since = Some(*holder.pulls_fail_since.get_or_insert_with(now));
         }
         let is_recent = || failing_since.is_none_or(|since| now() < since + FAILURE_WARNING_DELAY);
 
-        let name = &*self.local_map.name;
+        let name = &*self.map.local.name;
         let peer = logs::node(from);
-        let subject = self.subject_with(from);
+        let subject = self.map.subject_with(from);
         match error {
             PullError::OtherTypes { why, .. } => {
-                self.node.core.counters.count_drop(DropReason::Undecodable);
+                self.map.node.core.counters.count_drop(DropReason::Undecodable);
                 let line = LogLine::TypesDiffer.of(subject);
                 let why = logs::text(why);
                 log!(
-                    self.node.core, line, warn, name, %peer, %why,
+                    self.map.node.core, line, warn, name, %peer, %why,
                     "a member has a shared value with incompatible types"
                 );
             }
@@ -511,13 +578,13 @@ impl Replication {
             PullError::Refused(_) | PullError::NotOpen => {}
             PullError::Ask(_) | PullError::Interrupted if is_recent() => {
                 log!(
-                    self.node.core, LogLine::PushPullFailed, debug, name, %peer, %error,
+                    self.map.node.core, LogLine::PushPullFailed, debug, name, %peer, %error,
                     "pull of a shared value failed"
                 );
             }
             PullError::Ask(_) | PullError::Interrupted | PullError::Endless => {
                 let line = LogLine::MapNotPulled.of(subject);
-                log!(self.node.core, line, warn, name, %peer, %error, "pull of a shared value failed");
+                log!(self.map.node.core, line, warn, name, %peer, %error, "pull of a shared value failed");
             }
         }
     }

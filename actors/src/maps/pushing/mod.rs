@@ -1,14 +1,14 @@
-//! Sends this node's writes directly to each *holder*, which is a peer that has the map open. Each holder has its
-//! own position in the write log, so a slow holder does not delay the others.
+//! Sends this node's writes directly to each holder. Each holder has its own position in the write log, so a slow
+//! holder does not delay the others.
 //!
-//! A holder has a *gap* if it has refused writes, or if writes have left the log before they were sent. A
-//! [`Confirm`] request then asks the holder to fetch what it lacks. So does a [`HandOver`] request for a *legacy*
-//! holder, which runs version 0.1.2.
+//! A holder gets a gap if it has refused writes, or if writes have left the log before they were sent. A [`Confirm`]
+//! request then asks the holder to fetch what it lacks. So does a [`HandOver`] request for a legacy holder.
 //!
 //! Writes are sent directly if the map has at most 32 other holders. While a flush is waiting, up to 64
 //! batches of writes are in flight to a slow holder, at least 10 ms apart. Members that have not opened the
 //! map receive nothing. `flush` always contacts each holder directly, so it costs one request per holder.
 
+use std::cell::Cell;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -20,13 +20,17 @@ use futures_util::{FutureExt, StreamExt};
 use memberlist_protocol::membership::NodeId;
 use tokio::time::sleep_until;
 
-use super::replication::{MAX_PAGE_BYTES, Replication};
-use crate::maps::holders::{Holder, STALL_TIMEOUT};
-use crate::maps::job::Turn;
-use crate::maps::legacy::HandOver;
-use crate::maps::wire::{Confirm, Push, Receipt};
+use super::holders::{Holder, STALL_TIMEOUT};
+use super::job::Turn;
+use super::legacy::HandOver;
+use super::map_core::{MAX_PAGE_BYTES, MapCore};
+use super::wire::{Confirm, Push, Receipt};
 use crate::public_types::{AskError, Cause, MissingReason, NotSent, SendError, peer_message};
 use crate::runtime::{LogLine, after, log, logs, now};
+
+pub(super) mod broadcasts;
+#[cfg(test)]
+mod tests;
 
 const MAX_PUSH_BACKOFF: Duration = Duration::from_secs(2);
 
@@ -49,6 +53,16 @@ const MAX_CONFIRM_BACKOFF: Duration = Duration::from_secs(30);
 /// these writes directly to a peer. Without them, the peer would have to compare its whole copy of the map
 /// with this node's copy.
 const KEPT_FOR_FLUSH: u64 = 256;
+
+/// Sends the writes of one map. What each holder has received is recorded in its [`Holder`].
+pub(super) struct Pusher {
+    map: Rc<MapCore>,
+    /// The position in the write log up to which broadcasting is complete. Every earlier write has been
+    /// broadcast, or needs no broadcast.
+    broadcast_position: Cell<u64>,
+    /// Writes before this log position must be sent directly to each peer, because broadcasting them failed.
+    send_directly_before: Cell<u64>,
+}
 
 /// An encoded [`Push`] request. It is reused for all peers that are at the same position in the write log.
 #[derive(Clone)]
@@ -76,11 +90,62 @@ impl Batch {
     }
 }
 
-impl Replication {
+impl PushOutcome {
+    /// Records what the holder has received of a batch that was sent to its copy `copy_id`. Returns the holder's
+    /// receipt, or `None` if there is no useful response.
+    fn apply_to(self, holder: &mut Holder, copy_id: Option<u64>) -> Option<Receipt> {
+        let PushOutcome { start, end, sent_at, response, .. } = self;
+        // The response may come from a copy that the holder has since closed. It is also useless if the batch does not
+        // continue from the holder's position, because it says nothing about the writes in between.
+        if holder.has_replaced_copy(copy_id) || holder.pushed < start {
+            return None;
+        }
+
+        let receipt = match response {
+            Ok(receipt) => receipt,
+            Err(
+                AskError::NotSent(NotSent::Never(Cause::TooLarge))
+                | AskError::Send(SendError::TooLarge { .. }),
+            ) => Receipt::Refused(MissingReason::TooLarge),
+            Err(_) => {
+                holder.record_failure(MissingReason::Timeout, sent_at);
+                return None;
+            }
+        };
+
+        match receipt {
+            Receipt::Merged | Receipt::MergedButLeaving => holder.record_merged_batch(end),
+            // The holder does not know this node's types yet, or has failed to save the writes. The gap causes a
+            // `Confirm` request, which makes the holder pull.
+            Receipt::Refused(MissingReason::Timeout) => holder.skip_to(end),
+            Receipt::Refused(reason) => {
+                if reason == MissingReason::Expired {
+                    holder.dropped_expired_at = Some(now());
+                }
+                holder.skip_to(end);
+                holder.record_failure(reason, sent_at);
+            }
+            Receipt::NotOpen => {}
+        }
+        holder.push_job.reset_backoff();
+        Some(receipt)
+    }
+}
+
+impl Pusher {
+    pub(super) fn new(map: Rc<MapCore>) -> Self {
+        Self { map, broadcast_position: Cell::new(0), send_directly_before: Cell::new(0) }
+    }
+
+    /// Marks the writes before a log position as needing no broadcast.
+    pub(super) fn skip_broadcasts_to(&self, position: u64) {
+        self.broadcast_position.set(position);
+    }
+
     /// Starts the requests that are due for each holder, and drops the writes that no holder needs from the log.
-    pub(super) fn plan_pushes(self: &Rc<Self>, turn: &mut Turn) {
-        let log = self.local_map.contents().log.positions();
-        let mut holders = self.holders.borrow_mut();
+    pub(super) fn plan(self: &Rc<Self>, turn: &mut Turn) {
+        let log = self.map.local.contents().log.positions();
+        let mut holders = self.map.holders.borrow_mut();
         let has_many_holders = holders.are_many();
         // The oldest log position that is still needed. Each holder that gets pushes may lower it.
         let mut keep_from = if has_many_holders { log.end.saturating_sub(KEPT_FOR_FLUSH) } else { log.end };
@@ -101,8 +166,7 @@ impl Replication {
             }
 
             // If pushing cannot bring the holder up to date, the holder gets a gap, and must pull the writes.
-            let has_missed_trimmed_writes = holder.pushed < log.start;
-            if holder.is_legacy || holder.has_other_types || has_missed_trimmed_writes {
+            if !holder.can_get_pushes(log.start) {
                 holder.skip_to(log.end);
             }
             keep_from = keep_from.min(holder.pushed);
@@ -119,13 +183,13 @@ impl Replication {
         // Broadcasts read from the same log.
         let keep_from = keep_from.min(self.broadcast_position.get());
         if keep_from > log.start {
-            self.local_map.update(|contents, _| contents.log.trim(keep_from));
+            self.map.local.update(|contents, _| contents.log.trim(keep_from));
         }
     }
 
     /// Returns true if a flush needs the holder's confirmation, or if the holder may have missed a failed broadcast.
     fn needs_more_than_broadcasts(&self, holder: &Holder) -> bool {
-        self.is_flushing() || holder.confirmed < self.send_directly_before.get()
+        self.map.is_flushing() || holder.confirmed < self.send_directly_before.get()
     }
 
     /// Starts a task that sends the next batch to a holder. `last_batch` caches the batch for the next holder.
@@ -139,19 +203,19 @@ impl Replication {
         let Some(attempt) = holder.push_job.try_start(turn, MAX_PUSH_BACKOFF) else { return };
 
         let start = holder.pushed;
-        let max_bytes = self.max_page_size(holder.max_message);
+        let max_bytes = self.map.max_page_size(holder.max_message);
         let reusable = last_batch.take().filter(|batch| batch.start == start && batch.max_bytes == max_bytes);
         *last_batch = reusable.or_else(|| self.encode_batch(start, max_bytes));
         let Some(batch) = last_batch.clone() else {
             // Another thread has overflowed the log during this turn.
-            holder.skip_to(self.log_end());
+            holder.skip_to(self.map.log_end());
             holder.push_job.reset_backoff();
             return;
         };
 
         let id = id.clone();
         let copy_id = holder.copy_id();
-        self.spawn(attempt, async move |this| {
+        self.map.spawn(self, attempt, async move |this| {
             let end = batch.end;
             let bytes = batch.bytes();
             // Wait for the response. If a flush needs later writes in the meantime, send them without waiting.
@@ -174,27 +238,27 @@ impl Replication {
 
         // The timer comes last, because such a short timer costs a system call, and most pushes do not need it.
         while !self.may_flush_need(start) {
-            self.flush_began.notified().await;
+            self.map.flush_began.notified().await;
         }
         sleep_until(not_before.into()).await;
     }
 
     /// Returns whether a flush is in progress, and the log has writes from position `start` onwards.
     fn may_flush_need(&self, start: u64) -> bool {
-        self.is_flushing() && start < self.log_end()
+        self.map.is_flushing() && start < self.map.log_end()
     }
 
     /// Encodes the writes from log position `start` onwards. Returns `None` if they have left the log.
     fn encode_batch(&self, start: u64, max_bytes: usize) -> Option<Batch> {
-        let contents = self.local_map.contents();
+        let contents = self.map.local.contents();
         if start < contents.log.start() {
             return None;
         }
         let (writes, end) = contents.batch(start, max_bytes);
         drop(contents);
 
-        let fingerprint = self.local_map.fingerprint;
-        let push = Push { name: self.name(), from: self.local_instance(), fingerprint, writes };
+        let fingerprint = self.map.local.fingerprint;
+        let push = Push { name: self.map.name(), from: self.map.local_instance(), fingerprint, writes };
         Some(Batch { start, end, max_bytes, request: peer_message::encode(&push) })
     }
 
@@ -202,7 +266,7 @@ impl Replication {
         let bytes = batch.bytes();
         let sent_at = now();
         let response = match batch.request {
-            Ok(request) => self.node.messaging.ask_encoded::<Push>(id, request, STALL_TIMEOUT).await,
+            Ok(request) => self.map.node.messaging.ask_encoded::<Push>(id, request, STALL_TIMEOUT).await,
             Err(error) => Err(AskError::Send(error)),
         };
         PushOutcome { start: batch.start, end: batch.end, bytes, sent_at, response }
@@ -239,9 +303,9 @@ impl Replication {
                     if !may_continue {
                         return;
                     }
-                    self.local_map.schedule();
+                    self.map.local.schedule();
                 }
-                () = self.turn_ended.notified() => {}
+                () = self.map.turn_ended.notified() => {}
                 () = sleep_until(not_before.into()), if not_before > now() => {}
             }
         }
@@ -249,7 +313,7 @@ impl Replication {
 
     /// Returns the writes from log position `start` onwards, if a flush may be waiting for the peer to get them.
     fn batch_for_flush(&self, id: &NodeId, start: u64) -> Option<Batch> {
-        let holder = self.holder(id)?;
+        let holder = self.map.holder(id)?;
         if !holder.is_required() || holder.is_stalled() {
             return None;
         }
@@ -258,75 +322,44 @@ impl Replication {
         if !self.may_flush_need(start) {
             return None;
         }
-        self.encode_batch(start, self.max_page_size(holder.max_message))
+        self.encode_batch(start, self.map.max_page_size(holder.max_message))
     }
 
     /// Records a peer's response to a batch that was sent to its copy `copy_id`. Returns false if the responses to
     /// later batches are useless.
     fn record_push(&self, id: &NodeId, copy_id: Option<u64>, outcome: PushOutcome) -> bool {
-        let PushOutcome { start, end, sent_at, response, .. } = outcome;
-        let Some(mut holder) = self.holder(id) else { return false };
-        // The response may come from a copy that the holder has since closed. It is also useless if the batch does not
-        // continue from the holder's position, because it says nothing about the writes in between.
-        if holder.has_replaced_copy(copy_id) || holder.pushed < start {
-            return false;
-        }
-
-        let receipt = match response {
-            Ok(receipt) => receipt,
-            Err(
-                AskError::NotSent(NotSent::Never(Cause::TooLarge))
-                | AskError::Send(SendError::TooLarge { .. }),
-            ) => Receipt::Refused(MissingReason::TooLarge),
-            Err(_) => {
-                holder.record_failure(MissingReason::Timeout, sent_at);
-                return false;
-            }
-        };
+        let Some(mut holder) = self.map.holder(id) else { return false };
+        let Some(receipt) = outcome.apply_to(&mut holder, copy_id) else { return false };
+        drop(holder);
 
         match receipt {
-            Receipt::Merged | Receipt::MergedButLeaving => holder.record_merged_batch(end),
-            // The holder does not know this node's types yet, or has failed to save the writes. The gap causes a
-            // `Confirm` request, which makes the holder pull.
-            Receipt::Refused(MissingReason::Timeout) => holder.skip_to(end),
-            Receipt::Refused(reason) => {
-                if reason == MissingReason::Expired {
-                    holder.dropped_expired_at = Some(now());
-                }
-                holder.skip_to(end);
-                holder.record_failure(reason, sent_at);
-                self.log_refusal(id, reason);
-            }
-            Receipt::NotOpen => {
-                drop(holder);
-                self.forget_holder(id);
-                return false;
-            }
+            Receipt::Merged | Receipt::MergedButLeaving => {}
+            Receipt::Refused(reason) => self.log_refusal(id, reason),
+            Receipt::NotOpen => self.map.forget_holder(id),
         }
-        holder.push_job.reset_backoff();
-        true
+        receipt != Receipt::NotOpen
     }
 
     fn start_confirm(self: &Rc<Self>, id: &NodeId, holder: &mut Holder, turn: &mut Turn) {
         let Some(attempt) = holder.confirm_job.try_start(turn, MAX_CONFIRM_BACKOFF) else { return };
         let id = id.clone();
-        self.spawn(attempt, async move |this| {
+        self.map.spawn(self, attempt, async move |this| {
             this.confirm(&id).await;
         });
     }
 
     /// Asks a peer to fetch every write that it lacks from this node's copy, and records the result.
     pub(super) async fn confirm(&self, id: &NodeId) -> Receipt {
-        let log_end = self.log_end();
+        let log_end = self.map.log_end();
         let sent_at = now();
-        let (is_legacy, copy_id) = match self.holder(id) {
+        let (is_legacy, copy_id) = match self.map.holder(id) {
             Some(holder) => (holder.is_legacy, holder.copy_id()),
             None => return Receipt::NotOpen,
         };
 
         let receipt = if is_legacy { self.send_hand_over(id).await } else { self.send_confirm(id).await };
 
-        let Some(mut holder) = self.holder(id) else { return receipt };
+        let Some(mut holder) = self.map.holder(id) else { return receipt };
         if holder.has_replaced_copy(copy_id) {
             return receipt;
         }
@@ -341,23 +374,23 @@ impl Replication {
             }
             Receipt::NotOpen => {
                 drop(holder);
-                self.forget_holder(id);
+                self.map.forget_holder(id);
             }
         }
-        self.local_map.schedule();
+        self.map.local.schedule();
         receipt
     }
 
     async fn send_confirm(&self, id: &NodeId) -> Receipt {
-        let request = Confirm { name: self.name(), from: self.local_instance() };
-        let response = self.node.messaging.ask(id, &request, CONFIRM_TIMEOUT).await;
+        let request = Confirm { name: self.map.name(), from: self.map.local_instance() };
+        let response = self.map.node.messaging.ask(id, &request, CONFIRM_TIMEOUT).await;
         response.unwrap_or(Receipt::Refused(MissingReason::Timeout))
     }
 
     async fn send_hand_over(&self, id: &NodeId) -> Receipt {
-        let checksum = self.local_map.peek(|map| map.checksum());
-        let request = HandOver(vec![(self.name(), checksum)]);
-        match self.node.messaging.ask(id, &request, CONFIRM_TIMEOUT).await {
+        let checksum = self.map.local.peek(|map| map.checksum());
+        let request = HandOver(vec![(self.map.name(), checksum)]);
+        match self.map.node.messaging.ask(id, &request, CONFIRM_TIMEOUT).await {
             Ok(taken_maps) if !taken_maps.is_empty() => Receipt::Merged,
             Ok(_) | Err(_) => Receipt::Refused(MissingReason::Timeout),
         }
@@ -369,17 +402,17 @@ impl Replication {
             return;
         }
 
-        let name = &*self.local_map.name;
+        let name = &*self.map.local.name;
         let peer = logs::node(id);
-        let line = LogLine::MapNotTaken.of(self.subject_with(id));
+        let line = LogLine::MapNotTaken.of(self.map.subject_with(id));
         // Only a full map has a finding of its own in `doctor`.
         if reason == MissingReason::Full {
             log!(
-                self.node.core, line, warn[SharedMap], name, %peer, %reason,
+                self.map.node.core, line, warn[SharedMap], name, %peer, %reason,
                 "a holder refused writes to a shared value"
             );
         } else {
-            log!(self.node.core, line, warn, name, %peer, %reason, "a holder refused writes to a shared value");
+            log!(self.map.node.core, line, warn, name, %peer, %reason, "a holder refused writes to a shared value");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Opens a map: reads its file, finds the members that have the map open, and fetches their entries. Once the
-//! map is open, this module asks each newly joined member whether it also has the map open. A member that does is
-//! called a *holder*. To *greet* a member is to ask it, and to fetch its entries if it is a holder.
+//! map is open, this module asks each newly joined member whether it also has the map open. To *greet* a member is to
+//! ask it, and to fetch its entries if it is a holder.
 //!
 //! When a node opens a map, it asks the cluster members, 32 at a time, whether they hold that map. The search
 //! ends when the node finds a holder with a synced copy, or has asked every member. Each holder responds with
@@ -11,6 +11,7 @@
 //! The holders of a map also contact every member that joins the cluster or recovers from a failure. As a
 //! result, holders on different sides of a partition find each other when the partition heals.
 
+use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
 use std::future::pending;
 use std::rc::Rc;
@@ -24,18 +25,21 @@ use memberlist_protocol::membership::{MemberState, NodeId};
 use rand::seq::SliceRandom;
 use tokio::time::{sleep, timeout, timeout_at};
 
-use super::fill::Fill;
-use super::replication::Replication;
-use super::transfer::PullError;
+use super::holders::MAX_DIRECT_HOLDERS;
+use super::job::{Job, Turn};
+use super::map_core::MapCore;
+use super::pulling::{PullError, Puller};
+use super::pushing::Pusher;
+use super::saving::Saver;
+use super::wire::Announce;
 use crate::joining::decision::{Basis, SEARCH_PERIOD};
 use crate::joining::push_pull_now::{push_pull_now, push_pull_with};
-use crate::maps::holders::MAX_DIRECT_HOLDERS;
-use crate::maps::job::{Job, Turn};
-use crate::maps::wire::Announce;
 use crate::messaging::own_broadcasts::Broadcast;
 use crate::public_types::peer_message::{self, PeerMessage};
 use crate::public_types::{JoinState, MissingReason, ShareError, SyncState};
 use crate::runtime::{after, join_all, logs, now};
+
+mod refresh;
 
 /// The maximum time to wait for entries from peers when a map is opened.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -86,19 +90,20 @@ const MAX_SEARCH_BACKOFF: Duration = Duration::from_secs(10);
 /// node has become a cluster of its own.
 const MAX_BACKOFF_ALONE: Duration = Duration::from_secs(1);
 
-/// The state of the search for the holders of one map.
-#[derive(Default)]
+/// Opens one map, and finds its holders.
 pub(super) struct Search {
-    /// Searches for a synced copy, until this node's copy is synced too.
-    pub(super) job: Job,
-    finished_searches: u32,
+    map: Rc<MapCore>,
+    puller: Rc<Puller>,
+    pusher: Rc<Pusher>,
+    saver: Rc<Saver>,
+    finished_searches: Cell<u32>,
     /// The time at which this node, while opening the map, began to wait for entries from peers.
-    waiting_since: Option<Instant>,
-    /// The members that have not yet answered whether they have the map open. A member that runs version
+    waiting_since: Cell<Option<Instant>>,
+    /// The members that have not yet responded whether they have the map open. A member that runs version
     /// 0.1.2 is queried repeatedly until the `Instant` in its entry.
-    pub(super) unasked: SortedMap<NodeId, Instant>,
+    unasked: RefCell<SortedMap<NodeId, Instant>>,
     /// Greets the `unasked` members, once this node's copy is synced.
-    greeting_job: Job,
+    greeting_job: RefCell<Job>,
 }
 
 /// The peers that one search can ask, and those that it has asked.
@@ -123,34 +128,47 @@ struct Findings {
     type_error: Option<ShareError>,
 }
 
-impl Replication {
+impl Search {
+    pub(super) fn new(map: Rc<MapCore>, puller: Rc<Puller>, pusher: Rc<Pusher>, saver: Rc<Saver>) -> Self {
+        Self {
+            map,
+            puller,
+            pusher,
+            saver,
+            finished_searches: Cell::new(0),
+            waiting_since: Cell::new(None),
+            unasked: RefCell::default(),
+            greeting_job: RefCell::default(),
+        }
+    }
+
     /// Starts the search or the greetings that are due, and ends the opening of the map when it has timed out.
-    pub(super) fn plan_search(self: &Rc<Self>, turn: &mut Turn) {
-        let mut search = self.search.borrow_mut();
-        if !self.local_map.is_open() && self.is_loaded() {
+    pub(super) fn plan(self: &Rc<Self>, turn: &mut Turn) {
+        if !self.map.local.is_open() && self.saver.is_loaded() {
             let open_timeout = if self.is_shutting_down() { SHUTDOWN_OPEN_TIMEOUT } else { OPEN_TIMEOUT };
-            let waiting_since = *search.waiting_since.get_or_insert(turn.now);
+            let waiting_since = self.waiting_since.get().unwrap_or(turn.now);
+            self.waiting_since.set(Some(waiting_since));
             if turn.is_due_or_wake_at(waiting_since + open_timeout) {
                 self.finish_opening(Ok(()));
             }
         }
 
         // Search until this copy is synced. Afterwards, only the members that have not answered yet are greeted.
-        if !self.local_map.is_open_and_synced() {
-            let is_alone = self.node.core.view.borrow().alive_count() == 1;
+        if !self.map.local.is_open_and_synced() {
+            let is_alone = self.map.node.core.view.borrow().alive_count() == 1;
             let max_backoff = if is_alone { MAX_BACKOFF_ALONE } else { MAX_SEARCH_BACKOFF };
-            if let Some(attempt) = search.job.try_start(turn, max_backoff) {
-                self.spawn(attempt, Self::open);
+            if let Some(attempt) = self.puller.fill.search_job.borrow_mut().try_start(turn, max_backoff) {
+                self.map.spawn(self, attempt, Self::open);
             }
-        } else if !search.unasked.is_empty()
-            && let Some(attempt) = search.greeting_job.try_start(turn, MAX_SEARCH_BACKOFF)
+        } else if self.has_unasked_members()
+            && let Some(attempt) = self.greeting_job.borrow_mut().try_start(turn, MAX_SEARCH_BACKOFF)
         {
-            self.spawn(attempt, Self::greet_unasked);
+            self.map.spawn(self, attempt, Self::greet_unasked);
         }
     }
 
     fn is_shutting_down(&self) -> bool {
-        self.local_map.common.is_shutting_down.load(SeqCst)
+        self.map.local.common.is_shutting_down.load(SeqCst)
     }
 
     /// Plans to greet a member that has joined or returned. The member may have opened the map on the other side of
@@ -162,41 +180,40 @@ impl Replication {
     /// Plans to greet a member. If the member runs version 0.1.2 and does not have the map open, it is asked again
     /// until `poll_legacy_until`.
     fn ask_member(&self, id: &NodeId, poll_legacy_until: Instant) {
-        let mut search = self.search.borrow_mut();
-        search.unasked.insert(id.clone(), poll_legacy_until);
-        search.job.reset_backoff();
-        search.greeting_job.reset_backoff();
+        self.unasked.borrow_mut().insert(id.clone(), poll_legacy_until);
+        self.puller.fill.search_job.borrow_mut().reset_backoff();
+        self.greeting_job.borrow_mut().reset_backoff();
     }
 
     pub(super) fn stop_asking(&self, id: &NodeId) {
-        self.search.borrow_mut().unasked.remove(id);
+        self.unasked.borrow_mut().remove(id);
     }
 
     pub(super) fn has_unasked_members(&self) -> bool {
-        !self.search.borrow().unasked.is_empty()
+        !self.unasked.borrow().is_empty()
     }
 
     /// Plans to ask all members that are not known holders whether they have the map open.
     pub(super) fn ask_all_members(&self) {
         for id in self.other_members() {
-            let is_known_holder = self.holder(&id).is_some();
+            let is_known_holder = self.map.holder(&id).is_some();
             if !is_known_holder {
                 self.ask_member(&id, now());
             }
         }
-        self.local_map.schedule();
+        self.map.local.schedule();
     }
 
     /// Makes one attempt to open the map with a synced copy.
     async fn open(&self) {
-        if let Err(error) = self.load().await {
+        if let Err(error) = self.saver.load(&self.pusher).await {
             self.finish_opening(Err(error));
             return;
         }
-        self.local_map.schedule();
+        self.map.local.schedule();
 
         // A search is conclusive only if this node knows the members of its cluster.
-        let is_first_search = self.search.borrow().finished_searches == 0;
+        let is_first_search = self.finished_searches.get() == 0;
         if is_first_search {
             let _ = timeout(JOIN_TIMEOUT, self.wait_for_join()).await;
         }
@@ -204,11 +221,11 @@ impl Replication {
 
         let had_joined_before_search = self.has_joined();
         let findings = self.search_members().await;
-        if self.has_all_entries() && !self.holders.borrow().are_many() {
+        if self.puller.fill.has_all_entries() && !self.map.holders.borrow().are_many() {
             let _ = timeout(STRAGGLER_TIMEOUT, self.greet_expected_holders()).await;
         }
         let has_searched_cluster = had_joined_before_search && self.has_joined();
-        self.search.borrow_mut().finished_searches += 1;
+        self.finished_searches.update(|count| count + 1);
 
         self.conclude_search(findings, has_searched_cluster).await;
     }
@@ -216,30 +233,29 @@ impl Replication {
     /// Decides how the map opens after a search. `has_searched_cluster` is true if this node was a member of its
     /// cluster both before and after the search.
     async fn conclude_search(&self, findings: Findings, has_searched_cluster: bool) {
-        if self.has_all_entries() {
-            self.become_synced(SyncState::Synced).await;
+        if self.puller.fill.has_all_entries() {
+            self.puller.fill.become_synced(SyncState::Synced).await;
             self.finish_opening(Ok(()));
             return;
         }
 
         if let Some(error) = findings.type_error
-            && !self.local_map.options.allows_other_types
+            && !self.map.local.options.allows_other_types
         {
             self.finish_opening(Err(error));
             return;
         }
 
         // If a complete search has found no synced holder, this is the first copy in the cluster.
-        let is_first_copy =
-            has_searched_cluster && !findings.has_failures && self.fill.get() == Fill::Incomplete;
+        let is_first_copy = has_searched_cluster && !findings.has_failures && !self.puller.fill.has_source();
         if is_first_copy {
-            self.become_synced(SyncState::First).await;
+            self.puller.fill.become_synced(SyncState::First).await;
             self.finish_opening(Ok(()));
             return;
         }
 
         // The copy is unsynced. The map opens anyway, unless it waits for the next search.
-        let has_searches_left = self.search.borrow().finished_searches < MAX_OPENING_SEARCHES;
+        let has_searches_left = self.finished_searches.get() < MAX_OPENING_SEARCHES;
         let awaits_next_search = has_searched_cluster && has_searches_left;
         if !awaits_next_search {
             self.finish_opening(Ok(()));
@@ -248,26 +264,26 @@ impl Replication {
 
     /// Reports `result` to the callers that are opening the map, unless they already have a result.
     fn finish_opening(&self, result: Result<(), ShareError>) {
-        if self.local_map.is_open() {
+        if self.map.local.is_open() {
             return;
         }
 
         // The name must be free before the caller sees the error.
         if result.is_err() {
-            self.node.local_maps.remove(&self.local_map);
+            self.map.node.local_maps.remove(&self.map.local);
         }
-        self.local_map.status.modify(|status| status.opened = Some(result));
+        self.map.local.status.modify(|status| status.opened = Some(result));
     }
 
     fn uptime(&self) -> Duration {
-        Duration::from_millis(self.node.core.clock.read())
+        Duration::from_millis(self.map.node.core.clock.read())
     }
 
     /// Returns true if this node appears to have joined its intended cluster, so that its member list can be
     /// relied on.
     fn has_joined(&self) -> bool {
-        let attempts = &self.node.joining.attempts;
-        let view = self.node.core.view();
+        let attempts = &self.map.node.joining.attempts;
+        let view = self.map.node.core.view();
         let state = attempts.state(&view);
         if !matches!(state, JoinState::Alone { .. }) {
             return state.is_ready();
@@ -281,7 +297,7 @@ impl Replication {
             // Unless its peers have left or are gone, this node may be partitioned from them.
             Some(Basis::RejoinFile) | None => {
                 let have_peers_left = view.count(MemberState::Left) > 0 && view.count(MemberState::Dead) == 0;
-                let count_refusals = self.node.core.config.count_refusals;
+                let count_refusals = self.map.node.core.config.count_refusals;
                 state.is_ready() && (have_peers_left || attempts.are_peers_gone(&view, count_refusals))
             }
         }
@@ -289,7 +305,8 @@ impl Replication {
 
     async fn wait_for_join(&self) {
         // Seeds that stay unreachable delay only the maps that are opened at startup.
-        let is_trying = || self.node.joining.attempts.state(&self.node.core.view()) == JoinState::Joining;
+        let is_trying =
+            || self.map.node.joining.attempts.state(&self.map.node.core.view()) == JoinState::Joining;
         while !self.has_joined() && (self.uptime() < JOIN_TIMEOUT || is_trying()) {
             sleep(JOIN_POLL_INTERVAL).await;
         }
@@ -298,15 +315,15 @@ impl Replication {
     /// Waits while this node may be about to found its cluster. The timeout of the opening is suspended meanwhile,
     /// because applications expect a synced copy on their first start.
     async fn wait_for_founding(&self) {
-        let attempts = &self.node.joining.attempts;
-        while attempts.may_be_founding(&self.node.core.view()) && !self.is_shutting_down() {
-            self.search.borrow_mut().waiting_since = Some(now());
+        let attempts = &self.map.node.joining.attempts;
+        while attempts.may_be_founding(&self.map.node.core.view()) && !self.is_shutting_down() {
+            self.waiting_since.set(Some(now()));
             sleep(FOUNDING_POLL_INTERVAL).await;
         }
     }
 
     fn other_members(&self) -> Vec<NodeId> {
-        let view = self.node.core.view();
+        let view = self.map.node.core.view();
         view.alive().filter(|member| member.id != view.local().id).map(|member| member.id.clone()).collect()
     }
 
@@ -314,9 +331,9 @@ impl Replication {
     /// open. Also queries random members until a synced copy is found.
     async fn search_members(&self) -> Findings {
         let mut members = self.other_members();
-        members.shuffle(&mut *lock(&self.node.core.shared_rng));
+        members.shuffle(&mut *lock(&self.map.node.core.shared_rng));
         // This search replaces any greetings that were planned.
-        self.search.borrow_mut().unasked.clear();
+        self.unasked.borrow_mut().clear();
         if members.len() > MAX_CONCURRENT_GREETINGS {
             self.announce();
         }
@@ -327,7 +344,7 @@ impl Replication {
         // At a first start, the holders whose clocks are in the majority proceed without the rest.
         let is_clock_in_minority = findings.skewed_holders > findings.fetched_holders;
         // A holder that is not yet in this node's view may be the only holder with the entries.
-        let has_unknown_holder = self.holders.borrow().all.values().any(|holder| !holder.is_member());
+        let has_unknown_holder = self.map.holders.borrow().all.values().any(|holder| !holder.is_member());
         findings.has_failures |= is_clock_in_minority || has_unknown_holder;
         findings
     }
@@ -338,13 +355,14 @@ impl Replication {
         let mut greetings = FuturesUnordered::new();
         let mut straggler_deadline = None;
         loop {
-            let has_all_entries = self.has_all_entries();
-            let has_asked_enough = candidates.asked.len() >= MAX_ASKED && self.holders.borrow().are_many();
+            let has_all_entries = self.puller.fill.has_all_entries();
+            let has_asked_enough =
+                candidates.asked.len() >= MAX_ASKED && self.map.holders.borrow().are_many();
             while greetings.len() < MAX_CONCURRENT_GREETINGS && !has_asked_enough {
                 let Some(id) = self.next_candidate(&mut candidates, has_all_entries) else { break };
                 let is_new = candidates.asked.insert(id.clone());
                 if is_new {
-                    self.search.borrow_mut().unasked.insert(id.clone(), now());
+                    self.unasked.borrow_mut().insert(id.clone(), now());
                     greetings.push(async move { (self.greet(&id).await, id) });
                 }
             }
@@ -360,7 +378,7 @@ impl Replication {
             match timeout_at(deadline.into(), greetings.next()).await {
                 Ok(Some((result, id))) => self.record_finding(&id, result, &mut findings),
                 // Keep waiting for a holder that may have older entries than those that this copy has received.
-                Err(_) if !self.has_all_entries() => {}
+                Err(_) if !self.puller.fill.has_all_entries() => {}
                 // All greetings have finished, or the time for stragglers is over.
                 Ok(None) | Err(_) => return findings,
             }
@@ -370,11 +388,11 @@ impl Replication {
     /// Chooses the next peer to greet. Known holders come first. Other members are asked only while this copy lacks
     /// entries.
     fn next_candidate(&self, candidates: &mut Candidates, has_all_entries: bool) -> Option<NodeId> {
-        let holders = self.holders.borrow();
+        let holders = self.map.holders.borrow();
         // With many holders, the announcement introduces this node to the remaining holders.
         let greets_all_holders = candidates.holders_asked < MAX_DIRECT_HOLDERS && !holders.are_many();
         if !has_all_entries || greets_all_holders {
-            let holder = holders.pick_random(&self.node.shared.core, |id| !candidates.asked.contains(id));
+            let holder = holders.pick_random(&self.map.node.shared.core, |id| !candidates.asked.contains(id));
             if holder.is_some() {
                 candidates.holders_asked += 1;
                 return holder;
@@ -391,7 +409,7 @@ impl Replication {
     /// for this node.
     async fn greet_expected_holders(&self) {
         let mut expected = Vec::new();
-        for (id, holder) in &self.holders.borrow().all {
+        for (id, holder) in &self.map.holders.borrow().all {
             if !holder.is_member() {
                 expected.push(id.clone());
             }
@@ -400,9 +418,9 @@ impl Replication {
             return;
         }
 
-        push_pull_now(&self.node.shared).await;
+        push_pull_now(&self.map.node.shared).await;
         // A holder that is still not a member has left.
-        let members = expected.iter().filter(|id| self.node.core.live_member(id).is_some());
+        let members = expected.iter().filter(|id| self.map.node.core.live_member(id).is_some());
         join_all(members.map(|id| self.greet(id))).await;
     }
 
@@ -412,19 +430,19 @@ impl Replication {
     /// A peer postpones its answer if it missed the gossip about this node's join. The push/pull informs the
     /// peer of this node. Without it, a flush on that peer would not wait for this node.
     async fn introduce_if_unanswered(&self, id: &NodeId) -> Infallible {
-        sleep(self.node.core.config.probe_timeout / 2).await;
+        sleep(self.map.node.core.config.probe_timeout / 2).await;
         let is_unanswered =
-            self.holder(id).is_some_and(|holder| !holder.is_legacy && holder.copy_id().is_none());
-        if is_unanswered && let Some(member) = self.node.core.live_member(id) {
-            push_pull_with(&self.node.shared, &member).await;
+            self.map.holder(id).is_some_and(|holder| !holder.is_legacy && holder.copy_id().is_none());
+        if is_unanswered && let Some(member) = self.map.node.core.live_member(id) {
+            push_pull_with(&self.map.node.shared, &member).await;
         }
         pending().await
     }
 
     /// Adds the result of greeting peer `id` to the `findings`.
     fn record_finding(&self, id: &NodeId, result: Result<(), PullError>, findings: &mut Findings) {
-        let is_unsynced_holder = || self.holder(id).is_some_and(|holder| !holder.is_required());
-        let is_gone = || self.node.core.live_member(id).is_none();
+        let is_unsynced_holder = || self.map.holder(id).is_some_and(|holder| !holder.is_required());
+        let is_gone = || self.map.node.core.live_member(id).is_none();
 
         match result {
             Ok(()) => findings.fetched_holders += 1,
@@ -436,7 +454,7 @@ impl Replication {
             Err(PullError::OtherTypes { why, is_open: true }) => {
                 let holder = logs::node(id).to_string();
                 let why = logs::text(why).to_string();
-                findings.type_error = Some(ShareError::OtherTypes { name: self.name(), holder, why });
+                findings.type_error = Some(ShareError::OtherTypes { name: self.map.name(), holder, why });
             }
             Err(PullError::Ask(_)) if is_gone() => {}
             Err(PullError::Ask(_) | PullError::Interrupted | PullError::Refused(_) | PullError::Endless) => {
@@ -447,10 +465,10 @@ impl Replication {
 
     /// Asks a member whether it has the map open, and fetches its entries if so. The member stays in
     /// `unasked` unless it responds.
-    pub(super) async fn greet(&self, id: &NodeId) -> Result<(), PullError> {
+    async fn greet(&self, id: &NodeId) -> Result<(), PullError> {
         let result = tokio::select! {
             biased;
-            result = self.pull(id) => result,
+            result = self.puller.pull(id) => result,
             never = self.introduce_if_unanswered(id) => match never {},
         };
         if !self.should_ask_again(id, &result) {
@@ -460,25 +478,26 @@ impl Replication {
     }
 
     fn should_ask_again(&self, id: &NodeId, result: &Result<(), PullError>) -> bool {
-        let Some(member) = self.node.core.live_member(id) else { return false };
+        let Some(member) = self.map.node.core.live_member(id) else { return false };
         match result {
             Err(PullError::Ask(_)) => true,
             // A member that runs version 0.1.2 may still open the map without notice.
-            Err(PullError::NotOpen) if !self.node.shared.both_have_version_4(&member) => {
-                self.search.borrow().unasked.get(id).is_some_and(|poll_until| now() < *poll_until)
+            Err(PullError::NotOpen) if !self.map.node.shared.both_have_version_4(&member) => {
+                self.unasked.borrow().get(id).is_some_and(|poll_until| now() < *poll_until)
             }
             _ => false,
         }
     }
 
     async fn greet_unasked(&self) {
-        let mut members: Vec<_> = self.search.borrow().unasked.keys().cloned().collect();
-        members.shuffle(&mut *lock(&self.node.core.shared_rng));
+        let mut members: Vec<_> = self.unasked.borrow().keys().cloned().collect();
+        members.shuffle(&mut *lock(&self.map.node.core.shared_rng));
 
         let greetings = futures_util::stream::iter(members).map(async |id| {
             // With many holders, only a few need to greet the member. Those few tell the member about the
             // remaining holders.
-            let is_greeter = self.holders.borrow().draw_sample(MAX_DIRECT_HOLDERS, &self.node.shared.core);
+            let is_greeter =
+                self.map.holders.borrow().draw_sample(MAX_DIRECT_HOLDERS, &self.map.node.shared.core);
             if is_greeter {
                 let _ = self.greet(&id).await;
             } else {
@@ -491,9 +510,9 @@ impl Replication {
     /// Broadcasts that this node has opened the map. Errors are ignored, because the search also queries members
     /// individually.
     fn announce(&self) {
-        let announcement = Announce { name: self.name(), opening: self.local_map.map_id };
+        let announcement = Announce { name: self.map.name(), opening: self.map.local.map_id };
         if let Ok(bytes) = peer_message::encode(&announcement) {
-            let _ = self.node.messaging.broadcast(Announce::KIND, Broadcast::new(bytes));
+            let _ = self.map.node.messaging.broadcast(Announce::KIND, Broadcast::new(bytes));
         }
     }
 }

@@ -1,5 +1,4 @@
-//! Reads a map's files when the map is opened. The *base* file has all entries as of some earlier time. A large map
-//! also has a *journal* with the changes since then.
+//! Reads a map's base and journal when the map is opened.
 
 use std::io::ErrorKind::{QuotaExceeded, StorageFull};
 use std::time::Duration;
@@ -10,10 +9,11 @@ use memberlist_protocol::sync::map_file::{MapFile, MapFileError};
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
+use super::Saver;
 use super::file_state::FileState;
-use super::replication::Replication;
 use crate::maps::history::{Gap, History};
 use crate::maps::local_map::budget::Writer;
+use crate::maps::pushing::Pusher;
 use crate::public_types::ShareError;
 use crate::runtime::slices::drop_in_background;
 use crate::runtime::store::MapStore;
@@ -34,10 +34,10 @@ struct Loaded {
     replay: Option<Replay>,
 }
 
-impl Replication {
+impl Saver {
     /// Restores this node's copy of the map from its files, and checks that they can be written.
-    pub(super) async fn load(&self) -> Result<(), ShareError> {
-        let Some(location) = &self.local_map.options.file else { return Ok(()) };
+    pub(crate) async fn load(&self, pusher: &Pusher) -> Result<(), ShareError> {
+        let Some(location) = &self.map.local.options.file else { return Ok(()) };
         if self.is_loaded() {
             return Ok(());
         }
@@ -49,12 +49,12 @@ impl Replication {
         let Loaded { file, replay } = decoded.map_err(|error| unusable_file(&store, &error.to_string()))?;
 
         // Without a file, the copy has no writes that peers could have missed. One can follow in the same microsecond.
-        let mut last_sync = self.local_map.created.saturating_sub(1);
+        let mut last_sync = self.map.local.created.saturating_sub(1);
         let mut has_later_writes = false;
         if let Some(file) = file {
             last_sync = file.last_sync;
             has_later_writes = file.writes.iter().any(|write| write.time() > last_sync);
-            self.restore(file).await.map_err(|why| unusable_file(&store, &why))?;
+            self.restore(file, pusher).await.map_err(|why| unusable_file(&store, &why))?;
         }
         if let Some(replay) = replay {
             self.log_ignored_changes(replay, store.place());
@@ -88,10 +88,10 @@ impl Replication {
             _ => return,
         };
 
-        let name = &*self.local_map.name;
-        let line = LogLine::MapOutdated.of(self.subject());
+        let name = &*self.map.local.name;
+        let line = LogLine::MapOutdated.of(self.map.subject());
         log!(
-            self.node.core,
+            self.map.node.core,
             line,
             warn,
             name,
@@ -102,9 +102,9 @@ impl Replication {
     }
 
     /// Restores this node's copy of the map from `file`. The error is the reason why the file is unusable.
-    async fn restore(&self, file: MapFile) -> Result<(), String> {
+    async fn restore(&self, file: MapFile, pusher: &Pusher) -> Result<(), String> {
         self.check_belongs_to_map(&file)?;
-        self.restore_metadata(&file);
+        self.restore_metadata(&file, pusher);
         self.restore_writes(&file.writes).await;
 
         let len = file.writes.len();
@@ -115,7 +115,7 @@ impl Replication {
     }
 
     fn check_belongs_to_map(&self, file: &MapFile) -> Result<(), String> {
-        let local_map = &self.local_map;
+        let local_map = &self.map.local;
         if *file.name != *local_map.name {
             return Err(format!(
                 "it belongs to the shared value {:?}, not {:?}",
@@ -123,7 +123,7 @@ impl Replication {
             ));
         }
 
-        let is_label_accepted = self.node.shared.credentials.read().labels.hears(file.label.as_bytes());
+        let is_label_accepted = self.map.node.shared.credentials.read().labels.hears(file.label.as_bytes());
         if !is_label_accepted {
             return Err(
                 "it belongs to a cluster with another label; use `accept_labels` if the label has changed"
@@ -142,8 +142,8 @@ impl Replication {
     }
 
     /// Restores everything except the entries.
-    fn restore_metadata(&self, file: &MapFile) {
-        self.local_map.update(|contents, now| {
+    fn restore_metadata(&self, file: &MapFile, pusher: &Pusher) {
+        self.map.local.update(|contents, now| {
             // Entries that expired during the downtime must stay expired, even if the TTL has been raised.
             let cutoff_of_old_ttl = file.ttl.map_or(0, |ttl| now.saturating_sub(ttl));
             let saved_cutoff = file.expired_before.min(now);
@@ -154,19 +154,19 @@ impl Replication {
             let gap = file.gap.map(|(last_sync, provisional_before)| Gap { last_sync, provisional_before });
             let saved_history = History { origin: file.origin, gap };
             // With a TTL, no entry outlives the tombstone that removes it, so the file is never too old.
-            let retention = if file.ttl.is_some() { u64::MAX } else { self.local_map.retention() };
+            let retention = if file.ttl.is_some() { u64::MAX } else { self.map.local.retention() };
             contents.set_history(saved_history.restored(file.last_sync, now, retention));
 
             // The file may have writes that no running peer has, so each peer must confirm the whole copy.
             if !file.writes.is_empty() {
                 contents.log.push_unlisted();
-                self.broadcast_position.set(contents.log.end());
+                pusher.skip_broadcasts_to(contents.log.end());
             }
         });
     }
 
     async fn restore_writes(&self, writes: &[Write]) {
-        let local_map = &self.local_map;
+        let local_map = &self.map.local;
         let no_limit = Room::Memory(usize::MAX);
 
         for (index, batch) in writes.chunks(RESTORE_BATCH_LEN).enumerate() {
@@ -183,7 +183,7 @@ impl Replication {
     }
 
     fn check_restored_size(&self) -> Result<(), String> {
-        let local_map = &self.local_map;
+        let local_map = &self.map.local;
         let is_too_large = local_map.update(|contents, _| {
             let exceeds_limit = local_map.budget_used(contents) > local_map.limit(Writer::Peer);
             // An evicting map never exceeds its limit. Some evictions are normal, because the files of a full map

@@ -1,17 +1,13 @@
-//! The [journal] of a large map. Such a map has two files: the *base* has all entries as of some earlier time, and
-//! each save appends its changes to the *journal*.
-//!
-//! A *compaction* writes a new base in the background, and shortens the journal. A power failure at any step leaves
-//! files that have every saved change.
+//! The [journal] of a large map, and its compaction, which writes a new base in the background. A power failure at any
+//! step leaves files that have every saved change.
 
 use std::time::Instant;
 
 use memberlist_protocol::sync::lww_map::{Key, Write};
 use memberlist_protocol::sync::map_file::journal;
-use tokio::time::timeout_at;
 
+use super::Saver;
 use super::file_state::{FileState, Files};
-use super::replication::Replication;
 use crate::runtime::ThreadError;
 use crate::runtime::store::{Base, FileChange};
 
@@ -19,7 +15,7 @@ use crate::runtime::store::{Base, FileChange};
 const MAX_RECORD_KEYS: usize = 8192;
 const MAX_RECORD_BYTES: usize = 2 << 20;
 
-impl Replication {
+impl Saver {
     /// Removes some of the `unsaved_keys`, and returns their writes for one record of the journal.
     pub(super) fn take_record(&self, unsaved_keys: &mut Vec<Key>) -> Vec<Write> {
         let first_index = unsaved_keys.len().saturating_sub(MAX_RECORD_KEYS);
@@ -29,7 +25,7 @@ impl Replication {
 
         let mut record_keys = record_keys.into_iter();
         let mut writes = Vec::new();
-        self.local_map.peek(|map| {
+        self.map.local.peek(|map| {
             let mut bytes = 0;
             while bytes < MAX_RECORD_BYTES {
                 let Some(key) = record_keys.next() else { break };
@@ -47,17 +43,14 @@ impl Replication {
 
     /// Starts a compaction, and waits for it until `deadline`. This moves the journal's changes into the base, where a
     /// release without journals finds them too.
-    pub(super) async fn wait_until_compacted(&self, deadline: Instant) {
+    pub(crate) async fn wait_until_compacted(&self, deadline: Instant) {
         let Some(file) = self.file.get().filter(|file| file.may_have_journal()) else { return };
         file.is_compaction_due.set(true);
         file.compaction_job.borrow_mut().reset_backoff();
-        self.local_map.schedule();
+        self.map.local.schedule();
 
-        while file.is_compaction_due.get() || file.compaction_job.borrow().is_running() {
-            if timeout_at(deadline.into(), self.turn_ended.notified()).await.is_err() {
-                break;
-            }
-        }
+        let is_pending = || file.is_compaction_due.get() || file.compaction_job.borrow().is_running();
+        self.map.wait_while(deadline, is_pending).await;
     }
 
     pub(super) async fn compact_and_report(&self) {

@@ -1,4 +1,5 @@
-//! The additional requests between the *holders* of an evicting map, which are the nodes that have the map open.
+//! The additional requests between the holders of an evicting map.
+//!
 //! Each holder evicts according to its own budget, so a small budget does not affect the other holders. A holder
 //! with a small budget asks its peers for the entries that it may have evicted.
 //!
@@ -12,6 +13,8 @@
 //! exchange their cutoffs and budgets, and then compare only the entries that both keep. The exchange
 //! requires wire version 5.
 
+use std::cell::Cell;
+use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -20,11 +23,10 @@ use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::sync::lww_map::Write;
 use memberlist_protocol::sync::lww_map::eviction::Cutoffs;
 
-use super::replication::Replication;
 use super::transfer::PullError;
 use crate::maps::holders::Holder;
+use crate::maps::map_core::MapCore;
 use crate::maps::wire::{Capacity, Compare, Compared, LookUp};
-use crate::public_types::MissingReason;
 use crate::runtime::{LogLine, log};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -40,27 +42,37 @@ struct LookupCandidate {
     id: NodeId,
 }
 
-impl Replication {
+pub(crate) struct Eviction {
+    map: Rc<MapCore>,
+    /// Whether this copy has fetched entries from a copy that had evicted some.
+    has_evicting_source: Cell<bool>,
+}
+
+impl Eviction {
+    pub(super) fn new(map: Rc<MapCore>) -> Self {
+        Self { map, has_evicting_source: Cell::new(false) }
+    }
+
     fn capacity(&self) -> Capacity {
-        let cutoffs = self.local_map.update(|contents, _| contents.map.cutoffs());
-        Capacity { budget: self.local_map.budget() as u64, cutoffs }
+        let cutoffs = self.map.local.update(|contents, _| contents.map.cutoffs());
+        Capacity { budget: self.map.local.budget() as u64, cutoffs }
     }
 
     /// Asks a peer for the checksum of the writes from `since` onwards that both copies keep. Returns `None` if
     /// one of the copies does not evict.
-    pub(super) async fn compare_evicting_copies(
-        &self,
-        from: &NodeId,
-        since: u64,
-    ) -> Result<Option<Compared>, PullError> {
-        let can_ask = self.holder(from).is_some_and(|holder| holder.has_version_5);
-        if self.local_map.options.eviction.is_none() || !can_ask {
+    pub(super) async fn compare(&self, from: &NodeId, since: u64) -> Result<Option<Compared>, PullError> {
+        let can_ask = self.map.holder(from).is_some_and(|holder| holder.has_version_5);
+        if self.map.local.options.eviction.is_none() || !can_ask {
             return Ok(None);
         }
 
-        let request =
-            Compare { name: self.name(), from: self.local_instance(), since, capacity: self.capacity() };
-        let response = self.node.messaging.ask(from, &request, REQUEST_TIMEOUT).await?;
+        let request = Compare {
+            name: self.map.name(),
+            from: self.map.local_instance(),
+            since,
+            capacity: self.capacity(),
+        };
+        let response = self.map.node.messaging.ask(from, &request, REQUEST_TIMEOUT).await?;
         if let Some(response) = &response {
             self.record_capacity(from, response.capacity);
         }
@@ -68,8 +80,8 @@ impl Replication {
     }
 
     /// Responds to a peer's comparison. Returns `None` if this copy does not evict.
-    pub(super) fn respond_to_compare(&self, request: &Compare) -> Option<Compared> {
-        let is_evicting = self.local_map.options.eviction.is_some();
+    pub(crate) fn respond_to_compare(&self, request: &Compare) -> Option<Compared> {
+        let is_evicting = self.map.local.options.eviction.is_some();
         if !is_evicting {
             return None;
         }
@@ -77,76 +89,61 @@ impl Replication {
 
         let capacity = self.capacity();
         let cutoffs = capacity.cutoffs.max(request.capacity.cutoffs);
-        let checksum = self.local_map.contents().map.checksum_within(request.since, cutoffs);
+        let checksum = self.map.local.contents().map.checksum_within(request.since, cutoffs);
         Some(Compared { capacity, cutoffs, checksum })
     }
 
     fn record_capacity(&self, from: &NodeId, capacity: Capacity) {
-        if let Some(mut holder) = self.holder(from) {
+        if let Some(mut holder) = self.map.holder(from) {
             holder.budget = Some(capacity.budget);
         }
-        self.local_map.schedule();
+        self.map.local.schedule();
     }
 
-    /// Fails if this copy is not synced yet, and is too small for the protected entries of a synced peer. A
-    /// rollout with such a budget then stops, instead of losing the entries when the last old replica leaves.
-    ///
-    /// `peer` is `None` if the peer has not reported its capacity.
-    pub(super) fn check_capacity(&self, peer: Option<Capacity>) -> Result<(), PullError> {
+    /// Returns whether this copy is too small for the protected entries of a synced peer. `peer` is `None` if the peer
+    /// has not reported its capacity.
+    pub(super) fn is_too_small(&self, peer: Option<Capacity>) -> bool {
         let local = self.capacity();
-        let (evicted, kept) = self.local_map.peek(|map| (map.evicted().protected, map.len() as u64));
-        let is_too_small = match peer {
-            Some(peer) => {
-                let keeps_less = local.cutoffs.protected > peer.cutoffs.protected;
-                local.budget < peer.budget && keeps_less && evicted > 0
-            }
-            // Version 0.1.3 does not report its budget. Its entries need a little less memory, so some evictions are
-            // expected even with the same budget.
-            None => evicted > kept / 2,
-        };
-
-        if is_too_small && !self.is_filled() {
-            return Err(PullError::Refused(MissingReason::Full));
-        }
-        Ok(())
+        let (evicted, kept) = self.map.local.peek(|map| (map.evicted().protected, map.len() as u64));
+        has_evicted_too_much(local, peer, evicted, kept)
     }
 
     /// Returns whether the holder has a synced copy with a larger budget than this copy.
     fn has_larger_copy(&self, holder: &Holder) -> bool {
-        let local_budget = self.local_map.budget() as u64;
+        let local_budget = self.map.local.budget() as u64;
         holder.is_synced == Some(true) && holder.budget.is_some_and(|budget| budget > local_budget)
     }
 
     /// Tells the map's handles whether a lookup can find anything, and logs the loss of protected entries.
-    pub(super) fn report_evictions(&self) {
-        if self.local_map.options.eviction.is_none() {
+    pub(crate) fn report(&self) {
+        if self.map.local.options.eviction.is_none() {
             return;
         }
 
-        let holders = self.holders.borrow();
+        let holders = self.map.holders.borrow();
         let has_larger_holder = holders.reachable().any(|(_, holder)| self.has_larger_copy(holder));
-        self.local_map.has_larger_holder.store(has_larger_holder, Relaxed);
+        self.map.local.has_larger_holder.store(has_larger_holder, Relaxed);
 
         // If this copy was filled from a copy that had evicted entries, other holders may still have those entries.
         let has_unread_holder = self.has_evicting_source.get()
             && holders.reachable().any(|(_, holder)| holder.is_unread_source());
-        self.local_map.has_unread_holder.store(has_unread_holder, Relaxed);
+        self.map.local.has_unread_holder.store(has_unread_holder, Relaxed);
 
         self.log_new_evictions();
     }
 
     /// Logs the protected entries that were evicted since the last call.
     fn log_new_evictions(&self) {
-        let total = self.local_map.contents().map.evicted().protected;
-        let old_total = std::mem::replace(&mut lock(&self.local_map.health).evictions_in_use, total);
+        let total = self.map.local.contents().map.evicted().protected;
+        let old_total = std::mem::replace(&mut lock(&self.map.local.health).evictions_in_use, total);
         let evicted = total.saturating_sub(old_total);
 
         if evicted > 0 {
-            let name = &*self.local_map.name;
-            let budget = self.local_map.budget();
-            let line = LogLine::MapEvicted.of(self.subject());
+            let name = &*self.map.local.name;
+            let budget = self.map.local.budget();
+            let line = LogLine::MapEvicted.of(self.map.subject());
             log!(
-                self.node.core,
+                self.map.node.core,
                 line,
                 warn[SharedMap],
                 name,
@@ -159,7 +156,7 @@ impl Replication {
 
     /// Records that this copy has all entries that a synced peer keeps and that fit here.
     pub(super) fn record_finished_pull(&self, from: &NodeId, peer_cutoffs: Cutoffs) {
-        if let Some(mut holder) = self.holder(from) {
+        if let Some(mut holder) = self.map.holder(from) {
             holder.has_been_pulled = true;
         }
         let has_peer_evicted = peer_cutoffs.unprotected > 0;
@@ -170,15 +167,15 @@ impl Replication {
 
     /// Asks the holder with the largest budget for the latest writes to `keys`. Returns `None` if holders may have
     /// the writes, but no such holder responds.
-    pub(super) async fn look_up(&self, keys: Vec<Vec<u8>>) -> Option<Vec<Write>> {
+    pub(crate) async fn look_up(&self, keys: Vec<Vec<u8>>) -> Option<Vec<Write>> {
         let candidates = self.lookup_candidates();
         if candidates.is_empty() {
             return Some(Vec::new());
         }
 
-        let request = LookUp { name: self.name(), keys };
+        let request = LookUp { name: self.map.name(), keys };
         for candidate in candidates.iter().rev().take(MAX_LOOKUP_ATTEMPTS) {
-            let response = self.node.messaging.ask(&candidate.id, &request, REQUEST_TIMEOUT).await;
+            let response = self.map.node.messaging.ask(&candidate.id, &request, REQUEST_TIMEOUT).await;
             if let Ok(Some(writes)) = response {
                 return Some(writes);
             }
@@ -188,7 +185,7 @@ impl Replication {
 
     /// Returns the holders that may have entries that this copy lacks, with the best candidate last.
     fn lookup_candidates(&self) -> Vec<LookupCandidate> {
-        let holders = self.holders.borrow();
+        let holders = self.map.holders.borrow();
         let mut candidates: Vec<_> = holders
             .reachable()
             .filter(|(_, holder)| self.has_larger_copy(holder) || holder.is_unread_source())
@@ -203,9 +200,47 @@ impl Replication {
     }
 }
 
+fn has_evicted_too_much(local: Capacity, peer: Option<Capacity>, evicted: u64, kept: u64) -> bool {
+    match peer {
+        Some(peer) => {
+            let keeps_less = local.cutoffs.protected > peer.cutoffs.protected;
+            local.budget < peer.budget && keeps_less && evicted > 0
+        }
+        // Version 0.1.3 does not report its budget. Its entries need a little less memory, so some evictions are
+        // expected even with the same budget.
+        None => evicted > kept / 2,
+    }
+}
+
 impl Holder {
     /// Returns whether the peer had a synced copy before this node, and no pull from it has finished yet.
     fn is_unread_source(&self) -> bool {
         self.was_synced_first && self.budget.is_some() && !self.has_been_pulled
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn capacity(budget: u64, protected: u64) -> Capacity {
+        let mut cutoffs = Cutoffs::default();
+        cutoffs.protected = protected;
+        Capacity { budget, cutoffs }
+    }
+
+    #[test]
+    fn copy_is_too_small_if_its_lower_budget_has_evicted_entries_that_the_peer_keeps() {
+        let peer = Some(capacity(100, 10));
+        assert!(has_evicted_too_much(capacity(99, 11), peer, 1, 50));
+        assert!(!has_evicted_too_much(capacity(100, 11), peer, 1, 50));
+        assert!(!has_evicted_too_much(capacity(99, 10), peer, 1, 50));
+        assert!(!has_evicted_too_much(capacity(99, 11), peer, 0, 50));
+    }
+
+    #[test]
+    fn copy_may_evict_a_third_of_the_entries_of_a_peer_with_an_unknown_budget() {
+        assert!(!has_evicted_too_much(capacity(100, 10), None, 25, 50));
+        assert!(has_evicted_too_much(capacity(100, 10), None, 26, 50));
     }
 }

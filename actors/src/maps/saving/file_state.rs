@@ -1,7 +1,4 @@
 //! Tracks which revision of a map has been saved to its files.
-//!
-//! The *base* file has all entries as of some earlier time. A large map appends its later changes to a *journal*,
-//! which a *compaction* merges into the base.
 
 use std::cell::{Cell, RefCell};
 use std::time::Instant;
@@ -63,8 +60,11 @@ impl Files {
         !is_compacting && self.journal_len > self.max_journal_len()
     }
 
-    pub(super) fn is_journal_overlong(&self) -> bool {
-        self.journal_len > MAX_JOURNAL_FACTOR * self.max_journal_len()
+    /// Records the start of a save. Returns whether it may append to the journal, instead of rewriting the base.
+    pub(super) fn begin_save(&mut self) -> bool {
+        // The flag stays off if this save fails or panics, so that nothing is appended to a torn record.
+        let was_intact = std::mem::replace(&mut self.is_intact, false);
+        was_intact && self.journal_len <= MAX_JOURNAL_FACTOR * self.max_journal_len()
     }
 }
 
@@ -75,6 +75,14 @@ pub(super) struct SavedState {
     pub(super) is_synced: bool,
     /// The time since which some peer has missed writes, from [`Absences::earliest`].
     pub(super) absent_since: Option<u64>,
+}
+
+impl SavedState {
+    /// Returns the time until which all peers have this copy's writes. It advances only while the copy is synced, and
+    /// no further than the start of a peer's absence.
+    pub(super) fn last_sync(self, previous: u64, now: u64) -> u64 {
+        if self.is_synced { self.absent_since.unwrap_or(now) } else { previous }
+    }
 }
 
 impl FileState {
