@@ -23,7 +23,7 @@ pub(crate) struct LastHost {
     /// a single replica whose replacement is about to start.
     stops_with_peers: bool,
     /// When the host stops waiting for a successor. `None` as long as a successor may appear.
-    pub(super) gives_up_at: Option<Instant>,
+    pub(crate) gives_up_at: Option<Instant>,
 }
 
 impl LastHost {

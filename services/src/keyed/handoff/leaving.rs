@@ -1,18 +1,49 @@
-//! The stages and deadlines of a host's leave.
+//! The state machine of a host that hands off all its slots, because its node leaves or stops hosting.
 //!
-//! All deadlines in this module are derived from the deadline for leaving, and reserve time to send the
-//! states of the stopped actors.
+//! ```text
+//!                                       nothing remains             the linger is over, and the
+//!  request ─► HandingOff ─────────────────────────────► Lingering ─────────────────────────────► finished
+//!              │   │  ▲                                     │       lease store awaits nothing      ▲
+//!              │   │  └────────── more states arrive ───────┘                                       │
+//!              │   └── `finish` deadline: whatever remains is dropped, and counted as lost ─────────┘
+//!              └── `cancel` deadline: the node is still a member, so the host takes slots again
+//! ```
+//!
+//! A finished leave lets the node's leave continue, and stays in force until the node has left or `cancel` has come.
+//! [`Deadlines`] lists the times. A host that only stops hosting has none of them, and is never cancelled.
+//!
+//! A *successor* is another host with an offer. If there is none by the `find_successor` deadline, the saved states are
+//! dropped and counted as lost.
+//!
+//! # When the actors stop
+//!
+//! - In best-effort placement, the actors are asked to stop when the peers know that the offer is withdrawn.
+//! - In fenced placement, they are asked to stop when the lease store no longer lists this host. They are *suspended*,
+//!   which stops them without giving up their slots, if the host waits for a successor or is still listed at the
+//!   `suspend` deadline.
+//!
+//! # A busy key
+//!
+//! An actor that is asked to stop first finishes its requests. Its slot [moves without it](super::busy_keys), and the
+//! new owner starts no actor for its key until this one has ended. The time runs out at the `stop_actors` deadline, or
+//! earlier if the actor's own stop timeout ends. In fenced placement, it also runs out shortly before the end of the
+//! lease that the host had when the stop began.
+//!
+//! In both placement modes, the actor is then dropped, and the outcome of its unfinished requests is unknown. With
+//! `hand_over`, its state is lost, and counted as `slow_actor`. With `keep_state`, the next actor starts from the last
+//! saved state. The `finish` deadline does the same for an actor that could not be dropped because its thread is
+//! blocked.
+//!
+//! If the new owner cannot learn that the actor has ended, it waits until this node is gone from its view in
+//! best-effort placement, and until this host's lease has expired in fenced placement.
 
 use std::time::{Duration, Instant};
 
-use actix_memberlist::Cluster;
-use actix_memberlist::internal::{self, Wait};
-use tokio::sync::oneshot;
-
-use super::last_host::LastHost;
 use super::slot::STATE_RETENTION;
 use crate::keyed::clock::MAX_DURATION;
-use crate::placement::offers::Hosting;
+
+#[cfg(test)]
+mod tests;
 
 /// The time allowed for peers to learn that this host is leaving. In best-effort placement, a leaving host
 /// keeps its slots for this long, unless a peer requests a slot release earlier.
@@ -26,32 +57,30 @@ const LINGER: Duration = Duration::from_millis(50);
 /// The maximum time reserved at the end of a graceful leave for sending actor states to their new hosts.
 const MAX_SENDING_TIME: Duration = Duration::from_secs(1);
 
-/// How long `stop_hosting` waits for another host that can take over the actor states. A fixed timeout is
-/// needed because `stop_hosting` has no deadline.
+/// How long `stop_hosting` waits for a successor. A fixed timeout is needed because `stop_hosting` has no deadline.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The deadlines for the stages of a graceful leave, in chronological order.
+/// The deadlines of a node's leave, in chronological order.
 #[derive(Clone, Copy)]
-struct LeaveDeadlines {
-    /// The deadline for this host to remove itself from the host list in the lease store. If the host is
-    /// still listed at this time, it stops its actors anyway. Used only in fenced placement.
+struct Deadlines {
+    /// In fenced placement, a host that is still listed in the lease store suspends its actors.
     suspend: Instant,
-    /// The time by which all actors must have stopped.
+    /// All actors must have stopped.
     stop_actors: Instant,
-    /// The end of the wait for another host that can take over the actor states.
+    /// The wait for a successor ends.
     find_successor: Instant,
-    /// The last time at which actor states may be sent. A later transfer could not be acknowledged before the
-    /// node leaves, so this host would not know whether the states arrived.
+    /// No further states are sent. A later transfer could not be acknowledged before the node leaves, so this host
+    /// would not know whether the states arrived.
     send_states: Instant,
-    /// The time at which the host gives up on whatever it has not handed off.
+    /// The host gives up on whatever it has not handed off.
     finish: Instant,
-    /// If the node is still a member at this time, the leave is treated as cancelled and the host takes slots
-    /// again.
+    /// If the node is still a member, its leave counts as cancelled.
     cancel: Instant,
 }
 
-impl LeaveDeadlines {
+impl Deadlines {
     fn new(now: Instant, timeout: Duration) -> Self {
+        let timeout = timeout.min(MAX_DURATION);
         let deadline = now + timeout;
         // The actors must stop when only `sending_time` is left. The next three deadlines divide that time.
         let sending_time = (timeout / 5).min(MAX_SENDING_TIME);
@@ -66,191 +95,202 @@ impl LeaveDeadlines {
     }
 }
 
-/// The progress of a host that is handing off all its slots.
+/// What the host observes about itself and its peers.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Situation {
+    pub(crate) is_member: bool,
+    pub(crate) is_fenced: bool,
+    pub(crate) has_successor: bool,
+    /// Ends the wait for a successor early, because [none is expected](super::last_host).
+    pub(crate) gives_up_at: Option<Instant>,
+    /// Whether the host has actor states, or may still receive some with the slots for which it waits.
+    pub(crate) may_have_states: bool,
+    pub(crate) has_running_actors: bool,
+    /// Whether peers may still send requests here. If the node left first, their outcome would be unknown.
+    pub(crate) may_get_requests: bool,
+    /// Whether peers wait for this host to confirm its release in the lease store.
+    pub(crate) is_release_awaited: bool,
+}
+
+/// What the host still has to hand off.
+#[derive(Clone, Copy)]
+pub(crate) enum Remainder {
+    /// Slots, actors, or states of `hand_over`.
+    Slots,
+    /// Only states of `keep_state` in the node's store, on which the cluster still depends.
+    Store,
+    Nothing,
+}
+
+/// A decision that the host must carry out. Dropped states are counted as lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LeaveAction {
+    SuspendActors,
+    /// Drop the actors that are still running and have state.
+    DropActors,
+    /// Drop the states of `hand_over` that wait for a successor to fetch them.
+    DropHandedStates,
+    /// Drop the states of `keep_state` that no other node has.
+    DropKeptStates,
+}
+
+#[derive(Clone, Copy)]
+enum Stage {
+    HandingOff,
+    /// The host has had nothing to hand off since this time.
+    Lingering(Instant),
+}
+
 pub(crate) struct Leaving {
     began: Instant,
-    /// The time by which peers are assumed to know that this host is leaving. Used only in best-effort
-    /// placement.
+    stage: Stage,
+    /// The time by which peers are assumed to know that this host is leaving. Used only in best-effort placement.
     pub(crate) withdrawal_known_at: Instant,
-    /// The deadlines for the stages of the node's graceful leave, or `None` if the node stays in the cluster
-    /// and only stops hosting.
-    deadlines: Option<LeaveDeadlines>,
-    /// Whether the actors were stopped while the lease store still listed this host. Used only in fenced
-    /// placement.
+    /// `None` if the node stays in the cluster, and only stops hosting.
+    deadlines: Option<Deadlines>,
+    /// Whether the host stops permanently once it has handed off its slots.
+    pub(crate) is_permanent: bool,
     pub(crate) is_suspended: bool,
-    /// Since when the host has had nothing left to hand off.
-    drained_since: Option<Instant>,
-    /// Whether the host shuts down permanently once it has handed off its slots.
-    is_permanent: bool,
-    /// The tasks that wait for the end of the handoff.
-    waiters: Vec<oneshot::Sender<()>>,
-    logged_wait: Option<LoggedWait>,
 }
 
-/// This host's entry in the log line that lists what a slow leave waits for.
-struct LoggedWait {
-    _entry: Wait,
-    /// Whether the entry names a missing successor.
-    lacks_successor: bool,
-}
-
+/// The transitions.
 impl Leaving {
     /// `timeout` is the time allowed for the node's leave, or `None` if the node only stops hosting.
     pub(crate) fn new(timeout: Option<Duration>, now: Instant) -> Self {
-        let announcement_time = match timeout {
-            Some(timeout) => ANNOUNCEMENT_TIME.min(timeout / 3),
-            None => ANNOUNCEMENT_TIME,
-        };
+        let announcement_time =
+            timeout.map_or(ANNOUNCEMENT_TIME, |timeout| ANNOUNCEMENT_TIME.min(timeout / 3));
         Self {
             began: now,
+            stage: Stage::HandingOff,
             withdrawal_known_at: now + announcement_time,
             deadlines: None,
-            is_suspended: false,
-            drained_since: None,
             is_permanent: false,
-            waiters: Vec::new(),
-            logged_wait: None,
+            is_suspended: false,
         }
     }
 
-    /// Returns the time by which the actors must have stopped if a leave begins now.
-    pub(crate) fn stop_deadline(timeout: Duration, now: Instant) -> Instant {
-        LeaveDeadlines::new(now, timeout.min(MAX_DURATION)).stop_actors
-    }
-
-    /// Adds a request to leave, whose `done` is notified at the end of the handoff.
-    ///
-    /// With a `timeout`, the node is leaving, and the result is the time by which the actors must have stopped.
-    /// Without one, the node only stops hosting, which cannot be cancelled.
-    pub(crate) fn request(
-        &mut self,
-        timeout: Option<Duration>,
-        done: Option<oneshot::Sender<()>>,
-        now: Instant,
-    ) -> Option<Instant> {
-        if let Some(done) = done {
-            self.waiters.push(done);
-        }
+    /// Adds a request to leave. With a `timeout`, the node is leaving, and the result is the time by which the actors
+    /// must have stopped. Without one, the node only stops hosting.
+    pub(crate) fn request(&mut self, timeout: Option<Duration>, now: Instant) -> Option<Instant> {
         let Some(timeout) = timeout else {
             self.is_permanent = true;
             return None;
         };
-
-        let deadlines = LeaveDeadlines::new(now, timeout.min(MAX_DURATION));
-        self.deadlines = Some(deadlines);
-        Some(deadlines.stop_actors)
+        Some(self.deadlines.insert(Deadlines::new(now, timeout)).stop_actors)
     }
 
-    /// Wakes the tasks that wait for the handoff.
-    pub(crate) fn finish(&mut self) {
-        for waiter in self.waiters.drain(..) {
-            let _ = waiter.send(());
+    pub(crate) fn is_cancelled(&self, situation: &Situation, now: Instant) -> bool {
+        situation.is_member && !self.is_permanent && self.has_passed(|deadlines| deadlines.cancel, now)
+    }
+
+    /// Returns what the deadlines require now. The actions that drop states are repeated, because more may arrive.
+    pub(crate) fn due_actions(&mut self, situation: &Situation, now: Instant) -> Vec<LeaveAction> {
+        let mut actions = Vec::new();
+        let stays_listed =
+            self.awaits_successor(situation, now) || self.has_passed(|deadlines| deadlines.suspend, now);
+        if situation.is_fenced && stays_listed && !self.is_suspended {
+            self.is_suspended = true;
+            actions.push(LeaveAction::SuspendActors);
         }
+
+        if self.has_passed(|deadlines| deadlines.finish, now) {
+            actions.extend([
+                LeaveAction::DropActors,
+                LeaveAction::DropHandedStates,
+                LeaveAction::DropKeptStates,
+            ]);
+        } else if self.successor_deadline(situation) <= now && !situation.has_successor {
+            actions.push(LeaveAction::DropHandedStates);
+            // Actors that are still stopping may need the store for their last responses.
+            if !situation.has_running_actors {
+                actions.push(LeaveAction::DropKeptStates);
+            }
+        }
+        actions
     }
 
-    /// Returns when this host stops waiting for another host that can take over the actor states.
-    pub(crate) fn successor_deadline(&self, last_host: &LastHost) -> Instant {
-        let deadline = match self.deadlines {
-            Some(deadlines) => deadlines.find_successor,
-            None => self.began + SUCCESSOR_TIMEOUT,
+    /// Records what remains after the actions, and returns whether the leave is finished.
+    pub(crate) fn advance(&mut self, situation: &Situation, remainder: Remainder, now: Instant) -> bool {
+        let must_wait = match remainder {
+            Remainder::Slots => true,
+            Remainder::Store if !situation.has_successor => now < self.successor_deadline(situation),
+            // `stop_hosting` has no deadline that would end the wait for the backups.
+            Remainder::Store => self.has_deadline() || now < self.began + STATE_RETENTION,
+            Remainder::Nothing => false,
         };
-        match last_host.gives_up_at {
-            Some(gives_up_at) => deadline.min(gives_up_at),
-            None => deadline,
-        }
+        self.stage = match self.stage {
+            _ if must_wait => Stage::HandingOff,
+            Stage::HandingOff => Stage::Lingering(now),
+            Stage::Lingering(since) => Stage::Lingering(since),
+        };
+
+        let has_lingered = self.linger_end(situation).is_some_and(|end| end <= now);
+        let is_awaited = situation.is_member && situation.is_release_awaited;
+        (has_lingered && !is_awaited) || self.has_passed(|deadlines| deadlines.finish, now)
     }
 
-    /// Returns the next deadline after `now` at which the host must act.
-    pub(crate) fn next_deadline(&self, last_host: &LastHost, now: Instant) -> Option<Instant> {
+    /// Returns the next time at which the leave must advance, even if nothing else happens.
+    pub(crate) fn next_deadline(&self, situation: &Situation, now: Instant) -> Option<Instant> {
         let candidates = [
             self.deadlines.map(|deadlines| deadlines.suspend),
             self.deadlines.map(|deadlines| deadlines.finish),
-            Some(self.successor_deadline(last_host)),
+            Some(self.successor_deadline(situation)),
+            self.linger_end(situation),
         ];
         candidates.into_iter().flatten().filter(|deadline| now < *deadline).min()
     }
 
-    pub(crate) fn must_suspend(&self, now: Instant) -> bool {
-        self.deadlines.is_some_and(|deadlines| deadlines.suspend <= now)
+    fn has_passed(&self, deadline: fn(Deadlines) -> Instant, now: Instant) -> bool {
+        self.deadlines.is_some_and(|deadlines| deadline(deadlines) <= now)
     }
 
-    pub(crate) fn has_timed_out(&self, now: Instant) -> bool {
-        self.deadlines.is_some_and(|deadlines| deadlines.finish <= now)
+    fn successor_deadline(&self, situation: &Situation) -> Instant {
+        let deadline =
+            self.deadlines.map_or(self.began + SUCCESSOR_TIMEOUT, |deadlines| deadlines.find_successor);
+        situation.gives_up_at.map_or(deadline, |gives_up_at| deadline.min(gives_up_at))
     }
 
-    pub(crate) fn is_cancelled(&self, now: Instant) -> bool {
-        !self.is_permanent && self.deadlines.is_some_and(|deadlines| deadlines.cancel <= now)
-    }
-
-    /// Returns whether the host may keep waiting for its backups to move. A leave's own deadline ends that wait, but
-    /// `stop_hosting` has no deadline and needs a limit here.
-    pub(crate) fn may_wait_for_backups(&self, now: Instant) -> bool {
-        self.has_deadline() || now < self.began + STATE_RETENTION
-    }
-
-    /// Records whether the host has anything left to hand off. If it has not, returns when it may stop.
-    pub(crate) fn linger(
-        &mut self,
-        is_drained: bool,
-        may_get_requests: bool,
-        now: Instant,
-    ) -> Option<Instant> {
-        if !is_drained {
-            self.drained_since = None;
-            return None;
-        }
-
-        let drained_since = *self.drained_since.get_or_insert(now);
+    fn linger_end(&self, situation: &Situation) -> Option<Instant> {
+        let Stage::Lingering(since) = self.stage else { return None };
         // Peers keep sending requests until they have learned of the leave.
-        let linger = if may_get_requests && self.has_deadline() { ANNOUNCEMENT_TIME } else { LINGER };
-        Some(drained_since + linger)
+        let linger =
+            if situation.may_get_requests && self.has_deadline() { ANNOUNCEMENT_TIME } else { LINGER };
+        Some(since + linger)
+    }
+}
+
+/// What the leave means for the host's other work.
+impl Leaving {
+    /// Returns the time by which the actors must have stopped if a leave begins now.
+    pub(crate) fn stop_deadline(timeout: Duration, now: Instant) -> Instant {
+        Deadlines::new(now, timeout).stop_actors
     }
 
-    /// Tells the node what its leave waits for.
-    pub(crate) fn describe_wait(
-        &mut self,
-        node: &Cluster,
-        hosting: Hosting,
-        name: &str,
-        lacks_successor: bool,
-    ) {
-        if self.waiters.is_empty() {
-            self.logged_wait = None;
-            return;
-        }
-        let is_logged =
-            self.logged_wait.as_ref().is_some_and(|logged| logged.lacks_successor == lacks_successor);
-        if is_logged {
-            return;
-        }
-
-        let action = if lacks_successor { "a replica to take over" } else { "the handoff of" };
-        let work = if hosting == Hosting::Singleton { "job" } else { "keyed actors" };
-        let entry = internal::begin_wait(node, format!("{action} the {work} {name:?}"));
-        self.logged_wait = Some(LoggedWait { _entry: entry, lacks_successor });
-    }
-
-    pub(crate) fn is_permanent(&self) -> bool {
-        self.is_permanent
+    /// Returns whether the host must wait for a successor to take over its actor states.
+    ///
+    /// A new host requests states only from hosts that the lease store listed within the last lease period. A fenced
+    /// host therefore stays listed while it waits.
+    pub(crate) fn awaits_successor(&self, situation: &Situation, now: Instant) -> bool {
+        now < self.successor_deadline(situation) && !situation.has_successor && situation.may_have_states
     }
 
     pub(crate) fn has_deadline(&self) -> bool {
         self.deadlines.is_some()
     }
 
-    /// Returns the time by which this host must know which of its successors respond. That is half-way to the
+    /// Returns the time by which a fenced host must know which of its successors respond. That is half-way to the
     /// `suspend` deadline, which leaves the other half for the write to the lease store.
     pub(crate) fn ping_deadline(&self) -> Option<Instant> {
         let time_to_suspend = self.deadlines?.suspend.saturating_duration_since(self.began);
         Some(self.began + time_to_suspend / 2)
     }
 
-    /// Returns whether the host has had nothing to hand off for at least `LINGER`.
+    /// Returns whether a fenced host may confirm its release, because it has had nothing to hand off for [`LINGER`].
     pub(crate) fn has_stayed_drained(&self, now: Instant) -> bool {
-        self.drained_since.is_some_and(|since| since + LINGER <= now)
+        matches!(self.stage, Stage::Lingering(since) if since + LINGER <= now)
     }
 
     pub(crate) fn may_send_states(&self, now: Instant) -> bool {
-        self.deadlines.is_none_or(|deadlines| now < deadlines.send_states)
+        !self.has_passed(|deadlines| deadlines.send_states, now)
     }
 }

@@ -23,6 +23,7 @@ use actix_memberlist::{Cluster, Stopped, Subscription};
 use crossbeam_utils::atomic::AtomicCell;
 use tokio::sync::watch;
 
+use self::leaving::LeaveWaiters;
 use self::requests::RequestType;
 use self::supervisor::HostSetup;
 use self::timer::{Ticks, Timer};
@@ -160,6 +161,7 @@ pub(crate) struct Host {
     resuming: Resuming,
     /// Set while the host is handing off all its slots.
     leaving: Option<Leaving>,
+    leave_waiters: LeaveWaiters,
     /// Decides how long a leaving host without a successor waits for one.
     last_host: LastHost,
     timer: Timer,
@@ -209,6 +211,7 @@ impl Host {
             handoffs: Handoffs::default(),
             resuming: Resuming::default(),
             leaving: None,
+            leave_waiters: LeaveWaiters::default(),
             last_host: LastHost::default(),
             timer: Timer::new(),
         };
@@ -262,7 +265,7 @@ impl Host {
         let stop_requested = fut::wrap_future(async move {
             let _ = stop.wait_for(|is_requested| *is_requested).await;
         });
-        ctx.spawn(stop_requested.map(|(), host: &mut Self, ctx| host.stop_hosting(ctx)));
+        ctx.spawn(stop_requested.map(|(), host: &mut Self, ctx| host.begin_leave(None, ctx)));
     }
 
     /// Starts the task on the node's thread that takes this host out of service if its thread hangs.
@@ -341,7 +344,7 @@ impl Host {
         self.refuse_expired_requests(now);
         self.expire_handed_states(now);
         self.retry_resuming(now, ctx);
-        self.advance_leave(is_member, now, ctx);
+        self.advance_leave(&node, is_member, now, ctx);
 
         self.publish_stats();
         self.advance_at(now + TICK_INTERVAL);
@@ -350,6 +353,10 @@ impl Host {
     #[inline]
     fn is_fenced(&self) -> bool {
         matches!(self.source, PlacementSource::Lease(_))
+    }
+
+    fn is_suspended(&self) -> bool {
+        self.leaving.as_ref().is_some_and(|leaving| leaving.is_suspended)
     }
 
     /// Tells the watchdog that the host is running, unless a thread of its actors is blocked. If the watchdog has
@@ -391,7 +398,7 @@ impl Host {
         self.slots.lose_all(Loss::HostStopped, now);
         self.slots.local_host = id;
 
-        if self.leaving.as_ref().is_some_and(|leaving| !leaving.is_permanent()) {
+        if self.leaving.as_ref().is_some_and(|leaving| !leaving.is_permanent) {
             self.cancel_leave(ctx);
         }
         match &mut self.source {
@@ -488,16 +495,13 @@ impl Drop for Host {
         self.permit.presence.revoke();
         self.keys.stop_all(StopReason::Lost);
 
-        for slot in self.slots.iter_mut() {
-            slot.drop_states(Loss::HostStopped);
-        }
         self.keys.abandon_states(Loss::HostStopped, &mut self.reporter.borrow_mut());
-        self.abandon_stragglers(clock::now(), Loss::HostStopped);
+        self.drop_handed_states(Loss::HostStopped, clock::now());
 
         // The store outlives the host, so its states are lost only if the node has stopped too.
         let is_node_running = self.inner.node.upgrade().is_some_and(|node| node.is_running());
         if !is_node_running {
-            self.abandon_unique_states(Loss::HostStopped);
+            self.drop_kept_states(Loss::HostStopped);
         }
         if let Some(shared_store) = self.shared_store() {
             shared_store.lock().forget_host();
