@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use memberlist_protocol::wire::packet::packing::Packer;
 
-use crate::cluster::handle::{HandleNode, NodeThread};
+use crate::cluster::handle::{HandleContext, NodeThread};
 use crate::context::NodeLocal;
 use crate::joining::snapshot::SnapshotWriter;
 use crate::membership::delegates::DelegatesState;
@@ -59,7 +59,7 @@ pub(crate) fn announce_leave(local: &NodeLocal, membership: &RefCell<MembershipS
 /// A guard that closes the node's queues when it is dropped. This notifies waiting callers and subscribers,
 /// regardless of why the node stopped.
 pub(crate) struct CloseGuard {
-    node: Arc<HandleNode>,
+    node: Arc<HandleContext>,
     delegates: Rc<RefCell<DelegatesState>>,
     handlers: Rc<Handlers>,
     /// Whether [`run_until_end`] takes care of logging why the node stops. If not, the drop logs an error.
@@ -68,7 +68,7 @@ pub(crate) struct CloseGuard {
 
 impl CloseGuard {
     pub(crate) fn new(
-        node: Arc<HandleNode>,
+        node: Arc<HandleContext>,
         delegates: Rc<RefCell<DelegatesState>>,
         handlers: Rc<Handlers>,
     ) -> Self {

@@ -17,7 +17,7 @@ use memberlist_protocol::wire::packet::Labels;
 use rand::SeedableRng;
 use rand::rngs::{SysRng, Xoshiro256PlusPlus};
 
-use crate::cluster::handle::{HandleNode, StateSettings};
+use crate::cluster::handle::{HandleContext, StateSettings};
 use crate::cluster::registration::Registration;
 use crate::cluster::simulation::NetworkKind;
 use crate::joining::advertise::Advertised;
@@ -37,7 +37,7 @@ use crate::test_hooks::fail_points::Hooks;
 const MAX_SHOWN_NAME_CHARS: usize = 40;
 
 /// A function that attaches a `Shared` value to the node. It is called once the node exists.
-pub(super) type Attach = Box<dyn FnOnce(Arc<HandleNode>) -> Result<[Registration; 2], ShareError> + Send>;
+pub(super) type Attach = Box<dyn FnOnce(Arc<HandleContext>) -> Result<[Registration; 2], ShareError> + Send>;
 
 /// Everything that is needed to start a node.
 pub(crate) struct StartPlan {

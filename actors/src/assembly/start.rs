@@ -1,6 +1,6 @@
 //! Node startup: restores the state saved by the previous instance, binds the sockets, and starts the actors.
 //!
-//! The actors share their state through *contexts*, such as [`Core`], [`NodeShared`] and [`JoiningNode`]. Each context
+//! The actors share their state through *contexts*, such as [`Core`], [`NodeShared`] and [`JoiningContext`]. Each context
 //! refers to earlier ones, which determines the order of the steps. The order of the random draws must not change
 //! either, because a test with a fixed seed must replay identically.
 
@@ -28,7 +28,7 @@ use crate::assembly::end::{CloseGuard, run_until_end};
 use crate::assembly::plan::StartPlan;
 use crate::assembly::supervised::{ActorStates, start_actors};
 use crate::cluster::Cluster;
-use crate::cluster::handle::{HandleNode, NodeThread};
+use crate::cluster::handle::{HandleContext, NodeThread};
 use crate::cluster::node_actor::Node;
 use crate::cluster::registration::Registration;
 use crate::cluster::simulation::SimulationRng;
@@ -37,8 +37,8 @@ use crate::joining::advertise::Advertised;
 use crate::joining::advertise::route::AutoAddress;
 use crate::joining::discover::{RunningSource, SeedSource};
 use crate::joining::snapshot::RestoredSnapshot;
-use crate::joining::{JoiningNode, advertise, discover, snapshot};
-use crate::membership::context::MembershipNode;
+use crate::joining::{JoiningContext, advertise, discover, snapshot};
+use crate::membership::context::MembershipContext;
 use crate::membership::delegates::DelegatesState;
 use crate::membership::node_state::MembershipState;
 use crate::messaging::broadcasts::SeenBroadcasts;
@@ -54,7 +54,7 @@ use crate::security::{Credentials, Keyring, keyring};
 
 /// A guard for a newly started node. It stops the node if it is dropped before `into_cluster` is called.
 pub(crate) struct StartedNode {
-    handle: Arc<HandleNode>,
+    handle: Arc<HandleContext>,
     actor: Addr<Node>,
     stops_on_drop: bool,
 }
@@ -365,14 +365,14 @@ fn create_joining(
     advertised: Advertised,
     addr: SocketAddr,
     lacks_seeds: bool,
-) -> Arc<JoiningNode> {
+) -> Arc<JoiningContext> {
     // A seed without a port is assumed to use this node's port, unless the operating system has chosen that port.
     let is_port_automatic = plan.bind.port() == 0 && advertised.addr.port() == 0;
     let seed_port = if is_port_automatic { DEFAULT_PORT } else { addr.port() };
     let network = &plan.network;
     let auto_address = advertised.choice.map(|choice| AutoAddress::new(network.clone(), plan.bind, choice));
     let joining =
-        JoiningNode::new(shared.clone(), network.clone(), plan.resolver.clone(), seed_port, auto_address);
+        JoiningContext::new(shared.clone(), network.clone(), plan.resolver.clone(), seed_port, auto_address);
 
     #[cfg(feature = "testing")]
     if plan.network_kind == crate::cluster::simulation::NetworkKind::TestCluster {
@@ -389,7 +389,7 @@ fn create_joining(
 
 /// Keeps a node with an empty `MEMBERLIST_JOIN` from founding a second cluster, until the running cluster has had time
 /// to find the node.
-fn expect_peers(joining: &JoiningNode) {
+fn expect_peers(joining: &JoiningContext) {
     let max_wait = joining.core.config.discover_interval.saturating_mul(2);
     joining.attempts.expect_peers_within(max_wait);
     tracing::warn!(
@@ -402,13 +402,13 @@ fn expect_peers(joining: &JoiningNode) {
 
 fn create_handle(
     plan: &mut StartPlan,
-    joining: &Arc<JoiningNode>,
+    joining: &Arc<JoiningContext>,
     simulation_rng: Option<SimulationRng>,
     endpoint: &Arc<dyn Endpoint>,
     thread: NodeThread,
-) -> Arc<HandleNode> {
+) -> Arc<HandleContext> {
     let state_settings = std::mem::take(&mut plan.states);
-    let handle = HandleNode::new(
+    let handle = HandleContext::new(
         joining.clone(),
         plan.network.clone(),
         plan.network_kind,
@@ -426,7 +426,7 @@ fn create_handle(
 /// registrations of the actors that replicate those values.
 fn attach_shared_values(
     plan: &mut StartPlan,
-    handle: &Arc<HandleNode>,
+    handle: &Arc<HandleContext>,
 ) -> Result<Vec<Registration>, StartError> {
     let mut registrations = std::mem::take(&mut plan.registrations);
     for (key, attach) in plan.shared_values.drain(..) {
@@ -445,12 +445,12 @@ fn attach_shared_values(
 /// Creates the context of the membership actors.
 fn create_membership_node(
     plan: &StartPlan,
-    handle: &HandleNode,
+    handle: &HandleContext,
     local: &Rc<NodeLocal>,
     detector: Detector,
-) -> MembershipNode {
+) -> MembershipContext {
     let local_messaging = MessagingLocal::new(local.clone(), handle.messaging.clone());
-    MembershipNode {
+    MembershipContext {
         core: handle.core.clone(),
         shared: handle.shared.clone(),
         local: local.clone(),
@@ -466,7 +466,7 @@ fn create_membership_node(
     }
 }
 
-fn spawn_seed_searches(local: &NodeLocal, joining: &Arc<JoiningNode>, searches: Vec<SeedSearch>) {
+fn spawn_seed_searches(local: &NodeLocal, joining: &Arc<JoiningContext>, searches: Vec<SeedSearch>) {
     for (index, (source, rng)) in searches.into_iter().enumerate() {
         let requester = source.requester(index);
         joining.attempts.add_source(requester);

@@ -10,21 +10,21 @@ use actix::Addr;
 use memberlist_protocol::internal::lock;
 
 use crate::assembly::end::announce_leave;
-use crate::cluster::handle::HandleNode;
+use crate::cluster::handle::HandleContext;
 use crate::cluster::node_actor::Node;
 use crate::cluster::registration::Registration;
 use crate::context::NodeLocal;
-use crate::maps::context::MapsNode;
+use crate::maps::context::MapsContext;
 use crate::maps::replicator::Replicator;
 use crate::membership::broadcast_queue::{BroadcastQueue, QueueState};
-use crate::membership::context::MembershipNode;
+use crate::membership::context::MembershipContext;
 use crate::membership::delegates::{Delegates, DelegatesState};
 use crate::membership::failure_detector::FailureDetector;
 use crate::membership::node_state::{MembershipState, NodeState};
 use crate::membership::transport::former_instances::FormerInstances;
 use crate::membership::transport::packet_streams::ReceivedPackets;
-use crate::membership::transport::{Transport, TransportNode, TransportState};
-use crate::messaging::peer_link::LinkNode;
+use crate::membership::transport::{Transport, TransportContext, TransportState};
+use crate::messaging::peer_link::LinkContext;
 use crate::metrics::actor_names::{DELEGATES, DETECTOR, NODE, QUEUE, REPLICATOR, STATE, TRANSPORT};
 use crate::metrics::{DropReason, increment};
 use crate::public_types::NodeEvent;
@@ -41,8 +41,8 @@ const LARGE_MAILBOX_CAPACITY: usize = 256;
 
 /// The contexts and the state of the node's actors, as far as the startup has created them.
 pub(super) struct ActorStates {
-    pub(super) handle: Arc<HandleNode>,
-    pub(super) node: Rc<MembershipNode>,
+    pub(super) handle: Arc<HandleContext>,
+    pub(super) node: Rc<MembershipContext>,
     pub(super) membership: Rc<RefCell<MembershipState>>,
     pub(super) delegates: Rc<RefCell<DelegatesState>>,
     /// The instance ID that this node had before it restarted, if known.
@@ -89,8 +89,8 @@ pub(super) fn start_actors(
     if let Some(instance) = previous_instance {
         former_instances.note(instance, started_at);
     }
-    let peer_links = LinkNode::new(node.local_messaging.clone(), handle.inbounds.clone());
-    let transport_node = TransportNode::new(node.clone(), peer_links, former_instances, packet_sender);
+    let peer_links = LinkContext::new(node.local_messaging.clone(), handle.inbounds.clone());
+    let transport_node = TransportContext::new(node.clone(), peer_links, former_instances, packet_sender);
     supervise_actor(&supervisor, TRANSPORT, &Rc::new(transport_node), transport, Transport::new);
     supervise_actor(&supervisor, DELEGATES, &node, delegates, Delegates::new);
 
@@ -106,7 +106,7 @@ pub(super) fn start_actors(
 /// Adds the registrations to the state of the `Delegates` actor. That actor is not running yet, so a temporary instance
 /// does the work.
 fn register_before_start(
-    node: &Rc<MembershipNode>,
+    node: &Rc<MembershipContext>,
     state: &Rc<RefCell<DelegatesState>>,
     registrations: Vec<Registration>,
 ) {
@@ -134,10 +134,10 @@ fn supervise_actor<A: Child, C: 'static, S: 'static>(
 /// Starts the actor that replicates shared maps.
 fn supervise_replicator(
     supervisor: &Supervisor,
-    node: &MembershipNode,
-    handle: &HandleNode,
+    node: &MembershipContext,
+    handle: &HandleContext,
 ) -> Addr<Replicator> {
-    let context = Rc::new(MapsNode {
+    let context = Rc::new(MapsContext {
         core: node.core.clone(),
         shared: node.shared.clone(),
         local: node.local.clone(),

@@ -8,7 +8,7 @@ use rand::rand_core::UnwrapErr;
 use rand::rngs::SysRng;
 
 use super::Cluster;
-use crate::cluster::handle::HandleNode;
+use crate::cluster::handle::HandleContext;
 use crate::cluster::registration::{DEFAULT_HANDLER, Registration};
 use crate::messaging::address::watch::FindEnded;
 use crate::messaging::address::{Exposed, Remote};
@@ -79,13 +79,13 @@ impl Cluster {
 }
 
 /// Registers the handler that tells polling peers which of this node's addresses have ended.
-fn serve_polls(node: &HandleNode) -> Result<Subscription, Stopped> {
+fn serve_polls(node: &HandleContext) -> Result<Subscription, Stopped> {
     let exposed = node.messaging.exposed.clone();
     let respond = move |poll: FindEnded| poll.answer(&exposed);
     node.register(Registration::responder(DEFAULT_HANDLER, respond))
 }
 
-fn random_address_number(node: &HandleNode) -> u64 {
+fn random_address_number(node: &HandleContext) -> u64 {
     match &node.simulation_rng {
         Some(seeded) => seeded.next_generator().random_range(ADDRESS_NUMBERS),
         None => UnwrapErr(SysRng).random_range(ADDRESS_NUMBERS),

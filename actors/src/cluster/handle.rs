@@ -1,4 +1,4 @@
-//! `HandleNode`, the state that all `Cluster` handles to a node share.
+//! `HandleContext`, the state that all `Cluster` handles to a node share.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::AtomicUsize;
@@ -16,10 +16,10 @@ use crate::cluster::readiness_checks::ReadinessChecks;
 use crate::cluster::shutdown_controls::ControlsSlot;
 use crate::cluster::simulation::{NetworkKind, SimulationRng};
 use crate::context::NodeShared;
-use crate::joining::JoiningNode;
+use crate::joining::JoiningContext;
 use crate::maps::local_maps::LocalMaps;
 use crate::maps::replicator::Replicator;
-use crate::messaging::context::MessagingNode;
+use crate::messaging::context::MessagingContext;
 use crate::messaging::detached::DetachedSubscriptions;
 use crate::messaging::peer_link::Inbounds;
 use crate::metrics::Metrics;
@@ -48,11 +48,11 @@ pub(crate) struct StateSettings {
 
 /// The state behind the application's `Cluster` handles: the contexts that any thread may use, and the fields
 /// that only the handles use.
-pub(crate) struct HandleNode {
+pub(crate) struct HandleContext {
     pub(crate) core: Arc<Core>,
     pub(crate) shared: Arc<NodeShared>,
-    pub(crate) joining: Arc<JoiningNode>,
-    pub(crate) messaging: Arc<MessagingNode>,
+    pub(crate) joining: Arc<JoiningContext>,
+    pub(crate) messaging: Arc<MessagingContext>,
     #[cfg(feature = "tls")]
     pub(crate) tls: Option<crate::tls::Tls>,
     /// The number of application actors that are registered to exchange their state with peers during
@@ -100,9 +100,9 @@ pub(crate) struct HandleNode {
     pub(crate) done: Latest<bool>,
 }
 
-impl HandleNode {
+impl HandleContext {
     pub(crate) fn new(
-        joining: Arc<JoiningNode>,
+        joining: Arc<JoiningContext>,
         network: Arc<dyn Network>,
         network_kind: NetworkKind,
         simulation_rng: Option<SimulationRng>,
@@ -110,7 +110,7 @@ impl HandleNode {
         thread: NodeThread,
         state_settings: StateSettings,
     ) -> Self {
-        let messaging = Arc::new(MessagingNode::new(joining.shared.clone()));
+        let messaging = Arc::new(MessagingContext::new(joining.shared.clone()));
         let local_maps = Arc::new(LocalMaps::new(messaging.clone(), network.clone()));
 
         Self {

@@ -9,7 +9,7 @@ use memberlist_protocol::internal::lock;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout_at};
 
-use crate::cluster::handle::HandleNode;
+use crate::cluster::handle::HandleContext;
 use crate::context::actor_messages::{ToQueue, ToState};
 use crate::joining::push_pull_now::push_pull_before_leave;
 use crate::metrics::{DropReason, StateCounts};
@@ -34,7 +34,7 @@ pub(crate) fn time_before_leave(within: Duration) -> Duration {
     within / 4 * 3
 }
 
-impl HandleNode {
+impl HandleContext {
     /// Runs the leave on the node's thread, and meanwhile logs what it waits for.
     pub(crate) async fn leave(self: &Arc<Self>, within: Duration) -> Result<LeaveReport, Stopped> {
         let _leaving = self.life.begin_leave();

@@ -11,7 +11,7 @@ use std::time::Duration;
 use memberlist_protocol::internal::{lock, sort_by_key};
 use memberlist_protocol::membership::{MemberState, Name, View};
 
-use crate::cluster::handle::HandleNode;
+use crate::cluster::handle::HandleContext;
 use crate::joining::health::{JoinHealth, OddSide};
 use crate::runtime::Subject;
 
@@ -41,7 +41,7 @@ const NON_MEMBER_LABEL: &str = "a stranger";
 /// metrics exporter would then keep reporting the last value.
 pub(super) type MemberGauges = BTreeMap<&'static str, BTreeMap<Name, u64>>;
 
-impl HandleNode {
+impl HandleContext {
     /// Updates and returns the gauges that report which members are in each state, such as dead or flapping.
     pub(super) fn update_member_gauges(&self, view: &View) -> MemberGauges {
         let mut gauges = lock(&self.member_gauges);

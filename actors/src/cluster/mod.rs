@@ -1,7 +1,7 @@
 //! `Cluster`, the application's handle to a running node, with the node's readiness, leave and shutdown.
 //!
 //! This file has the basic methods of `Cluster`, and the submodules add one topic each. Most methods delegate to
-//! [`HandleNode`], the state that all handles to a node share.
+//! [`HandleContext`], the state that all handles to a node share.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,7 +19,7 @@ use memberlist_protocol::membership::{NodeId, View};
 use memberlist_protocol::trace_context::TraceContext;
 use tokio::sync::oneshot;
 
-use crate::cluster::handle::HandleNode;
+use crate::cluster::handle::HandleContext;
 use crate::cluster::node_actor::Node;
 use crate::metrics::Metrics;
 use crate::public_types::leave_report::LeaveReport;
@@ -114,7 +114,7 @@ impl WeakCluster {
 
 /// Keeps the node running for as long as a `Cluster` handle exists.
 struct Owner {
-    node: Arc<HandleNode>,
+    node: Arc<HandleContext>,
     actor: Addr<Node>,
     /// The node's dedicated thread, if it has one. The first call of `shutdown` takes it.
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -149,12 +149,12 @@ impl std::fmt::Debug for Cluster {
 }
 
 impl Cluster {
-    pub(crate) fn new(node: Arc<HandleNode>, actor: Addr<Node>, thread: Option<JoinHandle<()>>) -> Self {
+    pub(crate) fn new(node: Arc<HandleContext>, actor: Addr<Node>, thread: Option<JoinHandle<()>>) -> Self {
         let owner = Owner { node, actor, thread: Mutex::new(thread) };
         Self { owner: Arc::new(owner) }
     }
 
-    pub(crate) fn node(&self) -> &Arc<HandleNode> {
+    pub(crate) fn node(&self) -> &Arc<HandleContext> {
         &self.owner.node
     }
 

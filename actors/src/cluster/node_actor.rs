@@ -10,7 +10,7 @@ use actix::{Actor, Context, Handler, Message, Recipient, ResponseActFuture, Wrap
 use bytes::Bytes;
 use memberlist_protocol::membership::{NodeId, Tags, View};
 
-use crate::cluster::handle::HandleNode;
+use crate::cluster::handle::HandleContext;
 use crate::cluster::registration::{DEFAULT_HANDLER, Registration};
 use crate::context::actor_messages::WhenAlone;
 use crate::messaging::own_broadcasts::BroadcastSent;
@@ -54,7 +54,7 @@ use crate::supervisor::{Child, catch};
 ///
 /// After the node has stopped, sending to this actor fails with `MailboxError::Closed`.
 pub struct Node {
-    pub(crate) node: Arc<HandleNode>,
+    pub(crate) node: Arc<HandleContext>,
 }
 
 impl std::fmt::Debug for Node {
@@ -362,7 +362,7 @@ impl<M: PeerMessage<Result: NoResult>> Handler<BroadcastMessage<M>> for Node {
     type Result = Result<BroadcastSent, SendError>;
 
     fn handle(&mut self, request: BroadcastMessage<M>, _: &mut Context<Self>) -> Self::Result {
-        let HandleNode { core, messaging, .. } = &*self.node;
+        let HandleContext { core, messaging, .. } = &*self.node;
         let result =
             queue_guarded(request.message, |message| messaging.broadcast_message(message, WhenAlone::Hold));
         result.inspect_err(|error| losses::report_unchecked_broadcast(core, M::KIND, error))

@@ -10,7 +10,7 @@ use memberlist_protocol::membership::member::MAX_META;
 use memberlist_protocol::wire::message::Ack;
 use tokio::sync::oneshot;
 
-use crate::cluster::handle::HandleNode;
+use crate::cluster::handle::HandleContext;
 use crate::cluster::registration::Registration;
 use crate::cluster::rotation::dead;
 use crate::context::actor_messages::{OwnUpdate, ToDelegates, ToState};
@@ -20,7 +20,7 @@ use crate::messaging::subscription::Subscription;
 use crate::public_types::{Condition, JoinError, Joined, Stopped, UpdateError};
 use crate::runtime::{InboxRefusal, Reply};
 
-impl HandleNode {
+impl HandleContext {
     pub(crate) fn stop(&self) {
         self.stop.notify_one();
     }

@@ -16,7 +16,7 @@ use memberlist_protocol::wire::native;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::handle::{HandleNode, NodeThread};
+use crate::cluster::handle::{HandleContext, NodeThread};
 use crate::cluster::registration::{DEFAULT_HANDLER, Registration};
 use crate::metrics::DropReason;
 use crate::public_types::message_type::MessageType;
@@ -105,7 +105,7 @@ pub struct Shared<T: SharedValue> {
 }
 
 /// The node to which a `Shared` value is attached, and the address of the actor that replicates the value.
-type Attachment<T> = (Arc<HandleNode>, WeakAddr<SharedValueActor<T>>);
+type Attachment<T> = (Arc<HandleContext>, WeakAddr<SharedValueActor<T>>);
 
 struct SharedValueState<T: SharedValue> {
     value: RwLock<T>,
@@ -236,7 +236,7 @@ impl<T: SharedValue> Shared<T> {
     }
 
     /// Checks that the node can merge and broadcast a local change of `change_len` bytes.
-    fn check_change(&self, node: &HandleNode, change_len: usize) -> Result<(), ShareError> {
+    fn check_change(&self, node: &HandleContext, change_len: usize) -> Result<(), ShareError> {
         if node.core.is_stopped() {
             return Err(SendError::Stopped.into());
         }
@@ -304,7 +304,7 @@ impl<T: SharedValue> Shared<T> {
     /// Attaches this shared value to a node, and starts the actor that replicates the value. Returns the
     /// actor's two registrations: one for push/pull, and one for broadcast changes. Replication starts once
     /// both are registered with the node.
-    pub(crate) fn attach(&self, node: Arc<HandleNode>) -> Result<[Registration; 2], ShareError> {
+    pub(crate) fn attach(&self, node: Arc<HandleContext>) -> Result<[Registration; 2], ShareError> {
         let encoded = self.encode_and_measure()?;
         // Peers must be able to decode the value.
         readable::check::<Change<T>>(&encoded).map_err(SendError::Encode)?;
@@ -350,7 +350,7 @@ impl<T: SharedValue> Shared<T> {
 fn start_actor<T: SharedValue>(
     actor: SharedValueActor<T>,
     mailbox: AddressReceiver<SharedValueActor<T>>,
-    node: &HandleNode,
+    node: &HandleContext,
 ) -> Result<(), ShareError> {
     let restarts = Restarts::new(&node.core, "shared value");
     match node.thread {
@@ -383,7 +383,7 @@ impl<T: SharedValue> PeerMessage for Change<T> {
 /// The actor that replicates a `Shared` value between this node and its peers.
 struct SharedValueActor<T: SharedValue> {
     shared: Shared<T>,
-    node: Arc<HandleNode>,
+    node: Arc<HandleContext>,
 }
 
 impl<T: SharedValue> SharedValueActor<T> {

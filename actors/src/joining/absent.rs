@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use memberlist_protocol::internal::{SortedMap, SortedSet, lock};
 use memberlist_protocol::membership::{Member, MemberState, View};
 
-use crate::joining::JoiningNode;
+use crate::joining::JoiningContext;
 use crate::runtime::now;
 
 /// How long this node expects a member to rejoin after that member has left the cluster. Most members leave
@@ -18,7 +18,7 @@ use crate::runtime::now;
 const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(5 * 60);
 
 /// Returns the dead members, the members that left recently, and the missing members.
-pub(crate) fn expected_back(node: &JoiningNode, view: &View) -> Vec<Arc<Member>> {
+pub(crate) fn expected_back(node: &JoiningContext, view: &View) -> Vec<Arc<Member>> {
     // `take` ends the scan of the table after the last member that is gone.
     let gone_count = view.count(MemberState::Dead) + view.count(MemberState::Left);
     let gone_members = view.all().filter(|member| member.state.is_gone()).take(gone_count);
@@ -41,7 +41,7 @@ pub(crate) fn expected_back(node: &JoiningNode, view: &View) -> Vec<Arc<Member>>
 }
 
 /// Returns the missing members, and forgets those that no longer count as missing.
-pub(crate) fn missing(node: &JoiningNode, view: &View) -> Vec<Arc<Member>> {
+pub(crate) fn missing(node: &JoiningContext, view: &View) -> Vec<Arc<Member>> {
     let mut missing = lock(&node.missing);
     if missing.is_empty() {
         return Vec::new();
@@ -114,7 +114,7 @@ impl Recency {
 }
 
 /// Returns whether an absent member is still expected. An operator can declare earlier that it is gone for good.
-fn may_return(node: &JoiningNode, member: &Member) -> bool {
+fn may_return(node: &JoiningContext, member: &Member) -> bool {
     let has_left = member.state == MemberState::Left;
     let max_absence = if has_left { RESTART_GRACE_PERIOD } else { node.core.config.dead_retention };
     let absence = now().saturating_duration_since(member.since);

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::context::NodeShared;
 use crate::context::actor_messages::{JoinFailure, PushPull, ToState, ToTransport};
-use crate::joining::JoiningNode;
+use crate::joining::JoiningContext;
 use crate::joining::advertise::route;
 use crate::joining::attempts::JoinRequester;
 use crate::joining::lookup::look_up;
@@ -59,7 +59,7 @@ const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Joins all seeds concurrently, and waits until every attempt has finished or timed out.
 pub(crate) async fn join(
-    node: Arc<JoiningNode>,
+    node: Arc<JoiningContext>,
     seeds: Vec<String>,
     requester: JoinRequester,
 ) -> Result<Joined, JoinError> {
@@ -70,7 +70,7 @@ pub(crate) async fn join(
 /// Joins the seeds like [`join`], and also returns the addresses that the seeds resolved to. The result
 /// includes addresses that were not dialled.
 pub(crate) async fn join_and_list_addrs(
-    node: Arc<JoiningNode>,
+    node: Arc<JoiningContext>,
     seeds: Vec<String>,
     requester: JoinRequester,
 ) -> (Result<Joined, JoinError>, SortedSet<SocketAddr>) {
@@ -83,7 +83,7 @@ pub(crate) async fn join_and_list_addrs(
 /// Joins the members listed in a rejoin file. If a different node now uses a listed member's address, that
 /// node is not joined.
 pub(crate) async fn join_peers(
-    node: Arc<JoiningNode>,
+    node: Arc<JoiningContext>,
     peers: &[Peer],
     requester: JoinRequester,
 ) -> Result<Joined, JoinError> {
@@ -97,7 +97,7 @@ pub(crate) async fn join_peers(
 ///
 /// Returns two values: the IDs of the nodes that were reached, and all resolved addresses of the seeds.
 pub(crate) async fn retry_seeds(
-    node: Arc<JoiningNode>,
+    node: Arc<JoiningContext>,
     seeds: &[String],
     requester: JoinRequester,
     time_limit: Duration,
@@ -124,7 +124,7 @@ pub(crate) async fn retry_seeds(
 }
 
 /// Lets a searching node join a few members that its search leaves out, because they may have found the cluster.
-pub(super) async fn check_members(node: &Arc<JoiningNode>) {
+pub(super) async fn check_members(node: &Arc<JoiningContext>) {
     let view = node.core.view();
     if view.alive_count() <= 1 || !node.attempts.is_searching() {
         return;
@@ -146,7 +146,7 @@ pub(super) async fn check_members(node: &Arc<JoiningNode>) {
 
 /// Returns whether a search leaves out the seeds that are members. A searching node needs their reports, but in a large
 /// cluster it uses only a sample, because each report costs a full state exchange.
-fn search_skips_members(node: &JoiningNode) -> bool {
+fn search_skips_members(node: &JoiningContext) -> bool {
     let is_large = node.core.view().alive_count() > MAX_REDIALLED_GROUP;
     !node.attempts.is_searching() || (is_large && node.attempts.has_report())
 }
@@ -161,7 +161,7 @@ struct Summary {
 
 /// The state shared by all connection attempts of one join operation.
 struct JoinOperation {
-    node: Arc<JoiningNode>,
+    node: Arc<JoiningContext>,
     /// Limits the number of concurrent name lookups.
     lookup_permits: Semaphore,
     /// Limits the number of concurrent connection attempts.
@@ -177,7 +177,7 @@ struct JoinOperation {
 }
 
 impl JoinOperation {
-    fn new(node: Arc<JoiningNode>, requester: JoinRequester) -> Self {
+    fn new(node: Arc<JoiningContext>, requester: JoinRequester) -> Self {
         let mut skipped_addrs = SortedSet::new();
         if requester != JoinRequester::Application && search_skips_members(&node) {
             let view = node.core.view.borrow();
@@ -454,7 +454,7 @@ fn inbox_error(refusal: InboxRefusal) -> JoinError {
 }
 
 /// Waits for the reports that are due, because the caller of a join expects the join state to reflect them.
-async fn wait_for_reports(node: &JoiningNode) {
+async fn wait_for_reports(node: &JoiningContext) {
     while node.attempts.is_searching() && node.attempts.awaits_report() {
         sleep(REPORT_POLL_INTERVAL).await;
     }
@@ -548,7 +548,11 @@ fn most_informative_error(mut failures: Vec<JoinFailure>) -> JoinError {
 }
 
 /// Waits until `condition` holds, or until `time_limit` elapses. Returns true if the condition holds.
-pub(crate) async fn wait_until(node: Arc<JoiningNode>, condition: Condition, time_limit: Duration) -> bool {
+pub(crate) async fn wait_until(
+    node: Arc<JoiningContext>,
+    condition: Condition,
+    time_limit: Duration,
+) -> bool {
     let mut views = node.core.view.follow();
     let wait = async {
         match condition {

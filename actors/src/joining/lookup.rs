@@ -12,7 +12,7 @@ use rand::seq::IndexedRandom;
 use tokio::time::timeout;
 
 use crate::context::actor_messages::JoinFailure;
-use crate::joining::JoiningNode;
+use crate::joining::JoiningContext;
 use crate::joining::resolve::NO_ADDRESS;
 use crate::joining::seed::MAX_QUOTED_CHARS;
 use crate::public_types::JoinError;
@@ -28,7 +28,7 @@ const DEBIAN_OWN_IP: Ipv4Addr = Ipv4Addr::new(127, 0, 1, 1);
 /// Returns the usable addresses of a seed's `host`, sorted and without duplicates. Also removes the host's outdated
 /// addresses from the node's remembered seeds.
 pub(crate) async fn look_up(
-    node: &JoiningNode,
+    node: &JoiningContext,
     host: &str,
     port: u16,
 ) -> Result<Vec<SocketAddr>, JoinFailure> {
@@ -52,7 +52,7 @@ pub(crate) async fn look_up(
 }
 
 /// Calls the node's resolver with a timeout. The resolver may be application code, so its panics are caught.
-async fn call_resolver(node: &JoiningNode, host: &str, port: u16) -> Result<Vec<SocketAddr>, JoinFailure> {
+async fn call_resolver(node: &JoiningContext, host: &str, port: u16) -> Result<Vec<SocketAddr>, JoinFailure> {
     let time_limit = node.core.config.join_timeout.mul_f64(RESOLVE_TIMEOUT_FRACTION);
     let lookup = Box::pin(async { node.resolver.resolve(host, port).await });
     let response = timeout(time_limit, CatchPanic(lookup))
@@ -99,7 +99,7 @@ fn first_label(name: &str) -> String {
 /// Returns `None` if `addr` is not a seed. Also returns `None` if the host has no usable address. An address
 /// is unusable if it is disallowed, or if a current member has it.
 pub(crate) async fn resolve_seed_again(
-    node: &JoiningNode,
+    node: &JoiningContext,
     addr: SocketAddr,
 ) -> Result<Option<(SocketAddr, Option<Name>)>, JoinFailure> {
     // The identity tells how the seed at `addr` was given: as an address, as a former member, or as a host name.

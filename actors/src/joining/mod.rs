@@ -37,7 +37,7 @@ use attempts::Attempts;
 use resolve::Resolver;
 
 /// A node, together with the seeds and former members through which it can find peers.
-pub(crate) struct JoiningNode {
+pub(crate) struct JoiningContext {
     pub(crate) core: Arc<Core>,
     pub(crate) shared: Arc<NodeShared>,
     network: Arc<dyn Network>,
@@ -71,7 +71,7 @@ pub(crate) struct JoiningNode {
     pub(crate) drain: drain::OperatorDrain,
 }
 
-impl JoiningNode {
+impl JoiningContext {
     pub(crate) fn new(
         shared: Arc<NodeShared>,
         network: Arc<dyn Network>,

@@ -22,7 +22,7 @@ use memberlist_protocol::internal::{SortedMap, sort_by_key};
 use memberlist_protocol::membership::table::Members;
 use memberlist_protocol::membership::{Member, MemberState, NodeId, View, canonical, check_name};
 
-use crate::joining::JoiningNode;
+use crate::joining::JoiningContext;
 use crate::joining::absent;
 use crate::runtime::store::RunningStore;
 use crate::runtime::{logs, now};
@@ -135,7 +135,7 @@ impl PeerFile {
     /// Returns the list to write, or `None` if the file is up to date. In both cases, updates `unix_times`.
     pub(super) fn prepare_entries(
         &self,
-        node: &JoiningNode,
+        node: &JoiningContext,
         view: &View,
         unix_now: u64,
     ) -> Option<Vec<Entry>> {
@@ -178,7 +178,7 @@ struct SelectedMember {
 }
 
 /// Returns the members to save, ordered by state, and with the most recent first within each state.
-fn select_members(node: &JoiningNode, view: &View) -> Vec<SelectedMember> {
+fn select_members(node: &JoiningContext, view: &View) -> Vec<SelectedMember> {
     let mut selected = Vec::new();
     for member in absent::expected_back(node, view) {
         let state = state_of_absent_member(&member, view);

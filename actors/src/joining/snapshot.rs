@@ -25,7 +25,7 @@ use tokio::time::{sleep, timeout};
 use crate::context::NodeLocal;
 use crate::joining::attempts::JoinRequester;
 use crate::joining::peer_file::{self, PeerFile};
-use crate::joining::{JoiningNode, discover};
+use crate::joining::{JoiningContext, discover};
 use crate::metrics::increment;
 use crate::runtime::store::RunningStore;
 use crate::runtime::{Core, LogLine, ThreadError, log, logs};
@@ -324,7 +324,7 @@ impl RestoredSnapshot {
     /// metrics. Returns `None` if the file must never be overwritten.
     pub(crate) fn resume(
         self,
-        joining: &Arc<JoiningNode>,
+        joining: &Arc<JoiningContext>,
         local: &NodeLocal,
         mut rng: Xoshiro256PlusPlus,
     ) -> Option<Rc<SnapshotWriter>> {
@@ -371,7 +371,7 @@ impl RestoredSnapshot {
 
 /// Starts to use the members in the rejoin file as a seed source.
 fn search_for_peers(
-    joining: &Arc<JoiningNode>,
+    joining: &Arc<JoiningContext>,
     local: &NodeLocal,
     peers: Vec<Peer>,
     rng: Xoshiro256PlusPlus,
@@ -399,7 +399,7 @@ pub(crate) struct SnapshotWriter {
 impl SnapshotWriter {
     /// Writes a snapshot immediately, and then writes a new one whenever the saved snapshot becomes outdated.
     /// Runs until the node stops. Writes never overlap.
-    async fn run(&self, node: &JoiningNode) {
+    async fn run(&self, node: &JoiningContext) {
         let mut views = node.core.view.follow();
         let interval = node.core.config.rejoin_interval;
         let refresh_interval = Snapshot::refresh(node.core.config.dead_retention);
@@ -432,7 +432,7 @@ impl SnapshotWriter {
     }
 
     /// Writes the final snapshot during shutdown, waiting at most [`FINAL_WRITE_TIMEOUT`].
-    pub(crate) async fn write_last(&self, node: &JoiningNode) {
+    pub(crate) async fn write_last(&self, node: &JoiningContext) {
         let view = node.core.view();
         let has_timed_out = timeout(FINAL_WRITE_TIMEOUT, self.save(node, &view)).await.is_err();
         if has_timed_out {
@@ -447,7 +447,7 @@ impl SnapshotWriter {
 
     /// Writes the rejoin file and the peer file, if they are outdated. Returns false if a write
     /// failed. A file of another owner is skipped until this node may overwrite it, and then becomes this node's.
-    async fn save(&self, node: &JoiningNode, view: &View) -> bool {
+    async fn save(&self, node: &JoiningContext, view: &View) -> bool {
         if !self.owner.borrow().allows_overwrite(view) {
             return true;
         }
@@ -461,7 +461,7 @@ impl SnapshotWriter {
     }
 
     /// Writes the rejoin file if it is outdated, and tells the node which members it lists. Returns false on failure.
-    async fn save_snapshot(&self, node: &JoiningNode, view: &View) -> bool {
+    async fn save_snapshot(&self, node: &JoiningContext, view: &View) -> bool {
         let Some(record) = self.prepare_record(node, view) else { return true };
         *node.remembered() = names_of(&record.snapshot.peers);
 
@@ -474,7 +474,7 @@ impl SnapshotWriter {
         is_written
     }
 
-    async fn save_peer_file(&self, node: &JoiningNode, view: &View) -> bool {
+    async fn save_peer_file(&self, node: &JoiningContext, view: &View) -> bool {
         let Some(file) = &self.peer_file else { return true };
         let Some(entries) = file.prepare_entries(node, view, self.store.wall()) else { return true };
         let text = peer_file::encode(&entries);
@@ -487,7 +487,7 @@ impl SnapshotWriter {
     }
 
     /// Returns new contents for the rejoin file, or `None` if no write is needed.
-    fn prepare_record(&self, node: &JoiningNode, view: &View) -> Option<SnapshotRecord> {
+    fn prepare_record(&self, node: &JoiningContext, view: &View) -> Option<SnapshotRecord> {
         let unix_now = self.store.wall();
 
         // Labels that were changed at run time are saved together with the configured labels that they replace.

@@ -5,17 +5,17 @@ use std::sync::Arc;
 
 use super::local_maps::LocalMaps;
 use crate::context::{NodeLocal, NodeShared};
-use crate::joining::JoiningNode;
-use crate::messaging::context::MessagingNode;
+use crate::joining::JoiningContext;
+use crate::messaging::context::MessagingContext;
 use crate::runtime::Core;
 
 /// The parts of the node that the Replicator actor and its tasks use.
-pub(crate) struct MapsNode {
+pub(crate) struct MapsContext {
     pub(crate) core: Arc<Core>,
     pub(crate) shared: Arc<NodeShared>,
     pub(crate) local: Rc<NodeLocal>,
-    pub(crate) messaging: Arc<MessagingNode>,
-    pub(crate) joining: Arc<JoiningNode>,
+    pub(crate) messaging: Arc<MessagingContext>,
+    pub(crate) joining: Arc<JoiningContext>,
     /// The open maps, which Replicator shares with the handles of the application.
     pub(crate) local_maps: Arc<LocalMaps>,
 }

@@ -15,7 +15,7 @@ use super::local_map::contents::Phase;
 use super::local_map::options::MapOptions;
 use super::local_map::{Common, LocalMap};
 use crate::context::actor_messages::ToReplicator;
-use crate::messaging::context::MessagingNode;
+use crate::messaging::context::MessagingContext;
 use crate::metrics::MapMetrics;
 use crate::network::Network;
 use crate::public_types::{FlushReport, SendError, ShareError, SyncState};
@@ -48,7 +48,7 @@ impl Drop for WritesRefused<'_> {
 }
 
 impl LocalMaps {
-    pub(crate) fn new(node: Arc<MessagingNode>, clock: Arc<dyn Network>) -> Self {
+    pub(crate) fn new(node: Arc<MessagingContext>, clock: Arc<dyn Network>) -> Self {
         let common = Common {
             node,
             clock,
@@ -208,7 +208,7 @@ impl LocalMap {
 
 /// Sends an idempotent request to Replicator, and repeats it if its reply channel is dropped, as in a panic. Returns
 /// `None` if the node has stopped, or the map is closed.
-async fn request<T>(node: &MessagingNode, message: impl Fn(Reply<T>) -> ToReplicator) -> Option<T> {
+async fn request<T>(node: &MessagingContext, message: impl Fn(Reply<T>) -> ToReplicator) -> Option<T> {
     for _ in 0..MAX_ATTEMPTS {
         let (reply, response) = oneshot::channel();
         node.shared.mailboxes.replicator.push_unbounded(message(reply)).ok()?;

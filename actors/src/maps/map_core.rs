@@ -10,7 +10,7 @@ use memberlist_protocol::sync::lww_map::Write;
 use tokio::sync::Notify;
 use tokio::time::timeout_at;
 
-use super::context::MapsNode;
+use super::context::MapsContext;
 use super::holders::{Holder, Holders};
 use super::job::Attempt;
 use super::local_map::LocalMap;
@@ -26,7 +26,7 @@ use crate::runtime::{LogLine, Subject, log, logs};
 pub(super) const MAX_PAGE_BYTES: usize = 256 << 10;
 
 pub(super) struct MapCore {
-    pub(super) node: Rc<MapsNode>,
+    pub(super) node: Rc<MapsContext>,
     pub(super) local: Arc<LocalMap>,
     pub(super) holders: RefCell<Holders>,
     /// Counts the flushes in progress through its reference count. While a clone exists, pushes and saves are not
@@ -50,7 +50,7 @@ impl Drop for RunningTask {
 }
 
 impl MapCore {
-    pub(super) fn new(node: Rc<MapsNode>, local: Arc<LocalMap>) -> Self {
+    pub(super) fn new(node: Rc<MapsContext>, local: Arc<LocalMap>) -> Self {
         Self {
             holders: RefCell::new(Holders::new(local.fingerprint)),
             flushes: Rc::default(),

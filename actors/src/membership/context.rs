@@ -11,20 +11,20 @@ use memberlist_protocol::gossip::relay::Relays;
 
 use crate::context::queued_broadcast::QueuedBroadcast;
 use crate::context::{NodeLocal, NodeShared};
-use crate::joining::JoiningNode;
+use crate::joining::JoiningContext;
 use crate::messaging::broadcasts::SeenBroadcasts;
-use crate::messaging::context::MessagingNode;
+use crate::messaging::context::MessagingContext;
 use crate::messaging::local::MessagingLocal;
 use crate::runtime::Core;
 
 /// The contexts that the five actors use, and the state that they share with each other. The actors need that state
 /// for every packet, so they do not ask each other for it. It survives their restarts.
-pub(crate) struct MembershipNode {
+pub(crate) struct MembershipContext {
     pub(crate) core: Arc<Core>,
     pub(crate) shared: Arc<NodeShared>,
     pub(crate) local: Rc<NodeLocal>,
-    pub(crate) joining: Arc<JoiningNode>,
-    pub(crate) messaging: Arc<MessagingNode>,
+    pub(crate) joining: Arc<JoiningContext>,
+    pub(crate) messaging: Arc<MessagingContext>,
     pub(crate) local_messaging: Rc<MessagingLocal>,
     /// The probe state machine of FailureDetector. Transport reports incoming pings to it and checks whether an ack is
     /// expected. BroadcastQueue reads round-trip times.

@@ -14,7 +14,7 @@ use crate::public_types::SendError;
 use crate::runtime::Core;
 
 /// The state that is needed to send messages. Each `Peer` and each shared map holds this context.
-pub(crate) struct MessagingNode {
+pub(crate) struct MessagingContext {
     pub(crate) core: Arc<Core>,
     pub(crate) shared: Arc<NodeShared>,
     /// The links to peers, which carry user messages over streams.
@@ -31,7 +31,7 @@ pub(crate) struct MessagingNode {
     pub(crate) broadcasts: Arc<()>,
 }
 
-impl MessagingNode {
+impl MessagingContext {
     pub(crate) fn new(shared: Arc<NodeShared>) -> Self {
         Self {
             core: shared.core.clone(),

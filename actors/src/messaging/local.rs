@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use crate::context::{NodeLocal, NodeShared};
-use crate::messaging::context::MessagingNode;
+use crate::messaging::context::MessagingContext;
 use crate::messaging::handlers::Handlers;
 use crate::messaging::senders::Senders;
 use crate::runtime::Core;
@@ -15,13 +15,13 @@ pub(crate) struct MessagingLocal {
     pub(crate) core: Arc<Core>,
     pub(crate) shared: Arc<NodeShared>,
     pub(crate) local: Rc<NodeLocal>,
-    pub(crate) messaging: Arc<MessagingNode>,
+    pub(crate) messaging: Arc<MessagingContext>,
     pub(crate) handlers: Rc<Handlers>,
     pub(crate) senders: Senders,
 }
 
 impl MessagingLocal {
-    pub(crate) fn new(local: Rc<NodeLocal>, messaging: Arc<MessagingNode>) -> Self {
+    pub(crate) fn new(local: Rc<NodeLocal>, messaging: Arc<MessagingContext>) -> Self {
         let handlers = Rc::new(Handlers::new(messaging.links.mismatches.clone()));
         Self {
             core: local.core.clone(),

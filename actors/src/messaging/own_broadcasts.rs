@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 
 use crate::context::actor_messages::{BroadcastRequest, ToQueue, WhenAlone};
 use crate::messaging::broadcasts::{encode_header, is_gossiped};
-use crate::messaging::context::MessagingNode;
+use crate::messaging::context::MessagingContext;
 use crate::messaging::requests::Outcome;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::{self, PeerMessage};
@@ -84,7 +84,7 @@ impl Future for BroadcastSent {
     }
 }
 
-impl MessagingNode {
+impl MessagingContext {
     /// Queues a broadcast to all peers. If the node knows no other member, the broadcast is discarded.
     pub(crate) fn broadcast(
         &self,

@@ -17,7 +17,7 @@ use memberlist_protocol::wire::handler_name::{HandlerName, MAX_NUMBERED_KIND};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::messaging::context::MessagingNode;
+use crate::messaging::context::MessagingContext;
 use crate::messaging::message_bytes::MessageBytes;
 use crate::messaging::outcome::lost;
 use crate::messaging::send_queues::delivery::DeliveryReport;
@@ -31,7 +31,7 @@ use crate::runtime::{Core, after};
 /// The pending response to a request.
 pub(crate) type Response = oneshot::Receiver<Result<MessageBytes, AskError>>;
 
-impl MessagingNode {
+impl MessagingContext {
     /// Sends a request to a peer's default handler, and waits for the response.
     pub(crate) async fn ask<M: PeerMessage>(
         &self,

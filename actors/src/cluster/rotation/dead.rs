@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{RETRY_INTERVAL, Rollout, other_members, send_command};
 use crate::context::actor_messages::{Answer, MemberCommand};
-use crate::joining::{JoiningNode, absent};
+use crate::joining::{JoiningContext, absent};
 use crate::messaging::answers::{PendingAnswer, poll_first};
 use crate::runtime::{Core, logs};
 
@@ -32,7 +32,7 @@ type DeadMembers = Answer<Vec<Arc<Member>>>;
 /// The search runs twice. Before the first step, it ignores unresponsive peers, because that step reports better why
 /// they fail. After the first step, which removes nothing, every queried peer must respond.
 pub(super) struct Search<'a> {
-    node: &'a Arc<JoiningNode>,
+    node: &'a Arc<JoiningContext>,
     /// The peers that have reported no unknown dead member. They are not asked again.
     done: SortedSet<NodeId>,
     /// The members that did not respond, each with the reason.
@@ -42,7 +42,7 @@ pub(super) struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    pub(super) fn new(node: &'a Arc<JoiningNode>) -> Self {
+    pub(super) fn new(node: &'a Arc<JoiningContext>) -> Self {
         Self {
             node,
             done: SortedSet::default(),
@@ -184,7 +184,7 @@ async fn wait_for_retry(deadline: Instant) -> bool {
 
 /// Queries peers once for dead members that this node has never seen. Afterwards, an operator can call
 /// `force_leave` on such a member.
-pub(crate) async fn query_peers_once(node: Arc<JoiningNode>) {
+pub(crate) async fn query_peers_once(node: Arc<JoiningContext>) {
     let deadline = Instant::now() + QUICK_TIMEOUT;
     Search::new(&node).query_peers(deadline).await;
 }

@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::context::actor_messages::{Answer, MemberCommand, ToTransport};
-use crate::joining::JoiningNode;
+use crate::joining::JoiningContext;
 use crate::messaging::answers::{PendingAnswer, poll_first};
 use crate::metrics::DropReason;
 use crate::runtime::{Core, Reply, after};
@@ -119,7 +119,7 @@ pub(crate) fn steps_to_encryption(keyring: &Keyring) -> Vec<RotationCommand> {
 /// Applies the rotation commands in `steps` to the whole cluster, one after another. Fails if the timeout
 /// expires first.
 pub(crate) async fn rotate(
-    node: Arc<JoiningNode>,
+    node: Arc<JoiningContext>,
     steps: Vec<RotationCommand>,
     within: Duration,
 ) -> Result<Rollout, Rollout> {
@@ -152,7 +152,7 @@ pub(crate) async fn rotate(
 ///    the first stage.
 /// 3. If the command is a removal, it waits once for gossip about new members, which must then pass the check too.
 struct Step<'a> {
-    node: &'a Arc<JoiningNode>,
+    node: &'a Arc<JoiningContext>,
     command: &'a RotationCommand,
     deadline: Instant,
     /// Until the step ends, `acknowledged` counts only the other members.
@@ -171,7 +171,7 @@ struct Step<'a> {
 }
 
 impl<'a> Step<'a> {
-    fn new(node: &'a Arc<JoiningNode>, command: &'a RotationCommand, deadline: Instant) -> Self {
+    fn new(node: &'a Arc<JoiningContext>, command: &'a RotationCommand, deadline: Instant) -> Self {
         Self {
             node,
             command,
@@ -377,7 +377,7 @@ fn other_members(core: &Core) -> Vec<Arc<Member>> {
 /// A new encryption key is sent only to members that lack it. A manually installed key is never sent. A
 /// member that lacks such a key may be an intruder who knows only the old key.
 async fn apply_on_member(
-    node: Arc<JoiningNode>,
+    node: Arc<JoiningContext>,
     member: Arc<Member>,
     command: RotationCommand,
     deadline: Instant,
@@ -401,7 +401,7 @@ async fn apply_on_member(
 }
 
 async fn send_rotation_command(
-    node: &JoiningNode,
+    node: &JoiningContext,
     member: Arc<Member>,
     command: RotationCommand,
     deadline: Instant,
@@ -411,7 +411,7 @@ async fn send_rotation_command(
 
 /// Sends a command to a member through the `Transport` actor, and waits for the response.
 async fn send_command<T>(
-    node: &JoiningNode,
+    node: &JoiningContext,
     member: Arc<Member>,
     build_command: impl FnOnce(Reply<Answer<T>>) -> MemberCommand,
     deadline: Instant,

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 use super::{AddressChoice, is_covered_by_wildcard, is_routable};
 use crate::context::actor_messages::{OwnUpdate, ToState};
-use crate::joining::JoiningNode;
+use crate::joining::JoiningContext;
 use crate::network::Network;
 use crate::runtime::{Core, LogLine, log};
 
@@ -72,7 +72,7 @@ impl AutoAddress {
 
 impl AddressState {
     /// Advertises the address of `choice`. Returns false if the node has left or is overloaded.
-    pub(super) async fn switch(&mut self, node: &JoiningNode, choice: AddressChoice) -> bool {
+    pub(super) async fn switch(&mut self, node: &JoiningContext, choice: AddressChoice) -> bool {
         let local_ip = node.core.view.borrow().local().addr.ip();
         if choice.ip != local_ip {
             let is_updated = update_member_record(node, choice.ip).await;
@@ -86,7 +86,7 @@ impl AddressState {
 }
 
 /// Changes the address in this node's member record to `ip`. Returns true on success.
-async fn update_member_record(node: &JoiningNode, ip: IpAddr) -> bool {
+async fn update_member_record(node: &JoiningContext, ip: IpAddr) -> bool {
     let (reply, response) = oneshot::channel();
     let update = Box::new(OwnUpdate { ip: Some(ip), ..OwnUpdate::default() });
     if node.shared.mailboxes.state.command(ToState::Update { update, reply }).is_err() {
@@ -96,14 +96,14 @@ async fn update_member_record(node: &JoiningNode, ip: IpAddr) -> bool {
 }
 
 /// Locks the node's address. Returns `None` if the address is configured or settled.
-async fn lock_unsettled(node: &JoiningNode) -> Option<(&AutoAddress, MutexGuard<'_, AddressState>)> {
+async fn lock_unsettled(node: &JoiningContext) -> Option<(&AutoAddress, MutexGuard<'_, AddressState>)> {
     let address = node.address.as_ref()?;
     let state = address.state.lock().await;
     if state.is_settled { None } else { Some((address, state)) }
 }
 
 /// Waits briefly if the route to `seed` does not use the current address.
-pub(crate) async fn delay_other_route(node: &JoiningNode, seed: SocketAddr) {
+pub(crate) async fn delay_other_route(node: &JoiningContext, seed: SocketAddr) {
     let Some((address, state)) = lock_unsettled(node).await else { return };
     let uses_other_address = address.route_source(seed.ip()).is_some_and(|source| source != state.choice.ip);
     drop(state);
@@ -117,7 +117,7 @@ pub(crate) async fn delay_other_route(node: &JoiningNode, seed: SocketAddr) {
 /// the route is no evidence of how other hosts reach this node.
 ///
 /// `is_seed` is true if this node joins `peer`. Only a seed overrides an address that members already use.
-pub(crate) async fn follow(node: &JoiningNode, peer: SocketAddr, is_seed: bool) -> Option<Route> {
+pub(crate) async fn follow(node: &JoiningContext, peer: SocketAddr, is_seed: bool) -> Option<Route> {
     let (address, mut state) = lock_unsettled(node).await?;
     let peer = canonical(peer);
     let local_addr = node.core.view.borrow().local().addr;
@@ -149,7 +149,7 @@ pub(crate) async fn follow(node: &JoiningNode, peer: SocketAddr, is_seed: bool) 
 
 /// Like [`follow`], for an admitted peer that advertises `advertised` and has connected from `connected_from`.
 pub(crate) async fn follow_caller(
-    node: &JoiningNode,
+    node: &JoiningContext,
     advertised: SocketAddr,
     connected_from: SocketAddr,
 ) -> Option<Route> {
@@ -170,7 +170,7 @@ pub(crate) async fn follow_caller(
 }
 
 /// Makes the address of a successful push/pull final, unless another push/pull has succeeded earlier.
-pub(crate) async fn settle(node: &JoiningNode, route: Option<Route>) {
+pub(crate) async fn settle(node: &JoiningContext, route: Option<Route>) {
     let Some(Route(choice)) = route else { return };
     let Some((address, mut state)) = lock_unsettled(node).await else { return };
 
@@ -189,7 +189,7 @@ pub(crate) async fn settle(node: &JoiningNode, route: Option<Route>) {
 }
 
 /// Warns once if the node listens only on IPv4, but has joined `seed` over IPv6 and no seed over IPv4.
-pub(crate) async fn warn_of_ipv6_seed(node: &JoiningNode, seed: SocketAddr) {
+pub(crate) async fn warn_of_ipv6_seed(node: &JoiningContext, seed: SocketAddr) {
     let Some((address, mut state)) = lock_unsettled(node).await else { return };
     let has_version_mismatch =
         address.bind.is_ipv4() && address.route_source(seed.ip()).is_some_and(|source| source.is_ipv6());

@@ -9,7 +9,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::choice::keep_allowed;
-use crate::joining::JoiningNode;
+use crate::joining::JoiningContext;
 use crate::network::{Host, Network};
 use crate::runtime::{LogLine, log};
 
@@ -20,7 +20,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Periodically checks whether the host has a better address, and if so, advertises the better address.
 /// Returns immediately if the node's address is fixed.
-pub(crate) async fn watch(node: &JoiningNode) {
+pub(crate) async fn watch(node: &JoiningContext) {
     let Some(address) = &node.address else { return };
     let mut previous_candidate = None;
 

@@ -11,7 +11,7 @@ use memberlist_protocol::internal::{SortedMap, SortedSet, lock};
 use memberlist_protocol::membership::{Accusation, Evidence, NodeId, View};
 
 use super::{Attempts, AttemptsState};
-use crate::joining::JoiningNode;
+use crate::joining::JoiningContext;
 use crate::joining::decision::{Contact, Dial, PeerReport, PeerStatus};
 use crate::public_types::JoinError;
 use crate::runtime::now;
@@ -34,13 +34,13 @@ struct ReceivedReport {
 /// A guard that delays the decision until a peer has reported. Dropping it ends the check, with or without a
 /// report, and publishes the new join state.
 pub(crate) struct DueReport<'a> {
-    node: &'a JoiningNode,
+    node: &'a JoiningContext,
     addr: SocketAddr,
 }
 
 impl<'a> DueReport<'a> {
     /// Returns `None` if the node needs no report, or is already waiting for one from `addr`.
-    pub(crate) fn new(node: &'a JoiningNode, addr: SocketAddr) -> Option<Self> {
+    pub(crate) fn new(node: &'a JoiningContext, addr: SocketAddr) -> Option<Self> {
         let mut state = node.attempts.lock_and_decide();
         if !state.is_searching() {
             return None;

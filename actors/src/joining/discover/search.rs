@@ -24,7 +24,7 @@ use super::seed_watch::SeedWatch;
 use super::source_thread::{SourceResult, SourceThread};
 use super::{Discover, MAX_SEEDS};
 use crate::context::NodeLocal;
-use crate::joining::JoiningNode;
+use crate::joining::JoiningContext;
 use crate::joining::attempts::JoinRequester;
 use crate::joining::health::JoinHealth;
 use crate::joining::search_result::SearchResult;
@@ -141,7 +141,7 @@ impl RunningSource {
 /// Spawns the discovery task for one source.
 pub(crate) fn spawn_search(
     local: &NodeLocal,
-    node: Arc<JoiningNode>,
+    node: Arc<JoiningContext>,
     source: RunningSource,
     requester: JoinRequester,
     rng: Xoshiro256PlusPlus,
@@ -156,7 +156,7 @@ pub(crate) fn spawn_search(
 
 /// Queries one source repeatedly until the node stops.
 async fn search_repeatedly(
-    node: &Arc<JoiningNode>,
+    node: &Arc<JoiningContext>,
     source: &RunningSource,
     requester: JoinRequester,
     rng: Xoshiro256PlusPlus,
@@ -184,7 +184,7 @@ async fn search_repeatedly(
 /// Waits until the next pause is over, or until the node's [`Progress`] changes. Returns whether a search is then due.
 /// If not, the caller begins a new pause. `is_name_taken` is the result of the latest search.
 async fn pause_between_searches(
-    node: &JoiningNode,
+    node: &JoiningContext,
     views: &mut Follower<View>,
     pace: &mut SearchPace,
     is_name_taken: bool,
@@ -219,7 +219,7 @@ async fn pause_between_searches(
 
 /// Queries a seed source once, and joins the seeds that are not yet members. Returns true if a seed rejected
 /// this node because the node's name is in use.
-async fn search_once(node: &Arc<JoiningNode>, source: &RunningSource, requester: JoinRequester) -> bool {
+async fn search_once(node: &Arc<JoiningContext>, source: &RunningSource, requester: JoinRequester) -> bool {
     increment(&node.core.counters.discoveries);
     let seeds = match query_seeds(&node.core, source).await {
         Ok(seeds) => seeds,
@@ -275,7 +275,7 @@ fn reports_taken_name(outcome: &Result<Joined, JoinError>) -> bool {
 
 /// Reconnects a restarted seed and its peers sooner than the periodic search would. This node may be either of them.
 async fn reconnect_quickly(
-    node: &Arc<JoiningNode>,
+    node: &Arc<JoiningContext>,
     source: &RunningSource,
     requester: JoinRequester,
     rng: Xoshiro256PlusPlus,
@@ -299,7 +299,11 @@ async fn reconnect_quickly(
 
 /// Makes one attempt to reconnect to the seeds of `source` that have left or failed. Returns true if a seed
 /// was reached. This function does not log failures, because the periodic search logs them.
-async fn retry_lost_seeds(node: &Arc<JoiningNode>, source: &RunningSource, requester: JoinRequester) -> bool {
+async fn retry_lost_seeds(
+    node: &Arc<JoiningContext>,
+    source: &RunningSource,
+    requester: JoinRequester,
+) -> bool {
     increment(&node.core.counters.discoveries);
     // Query the source again, because an address that it has stopped listing may belong to another cluster.
     let Ok(seeds) = query_seeds(&node.core, source).await else {
@@ -361,7 +365,7 @@ async fn query_thread(core: &Core, source: &RunningSource, thread: &Mutex<Source
 
 /// Records a search that has failed because the source could not list its seeds, and logs the error.
 fn report_source_error(
-    node: &JoiningNode,
+    node: &JoiningContext,
     source: &RunningSource,
     requester: JoinRequester,
     error: ThreadError,
@@ -385,7 +389,7 @@ fn report_source_error(
 
 /// Logs the outcome of a search. Also records a search without seeds, which the join itself does not record.
 fn report_outcome(
-    node: &JoiningNode,
+    node: &JoiningContext,
     source: &RunningSource,
     requester: JoinRequester,
     outcome: &Result<Joined, JoinError>,
@@ -432,7 +436,7 @@ fn log_failed_seeds(core: &Core, source: &RunningSource, joined: &Joined) {
 }
 
 /// Logs that the node could not join any seed. The level depends on whether the failure needs attention.
-fn log_failed_join(node: &JoiningNode, source: &RunningSource, error: &JoinError) {
+fn log_failed_join(node: &JoiningContext, source: &RunningSource, error: &JoinError) {
     const MESSAGE: &str = "failed to join any seed of the source; will retry";
     let is_source_empty = *error == JoinError::NoSeeds;
     let health = node.attempts.health(&node.core, &node.core.view());

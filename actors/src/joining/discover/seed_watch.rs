@@ -29,7 +29,7 @@ use rand::RngExt;
 use rand::rngs::Xoshiro256PlusPlus;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::joining::JoiningNode;
+use crate::joining::JoiningContext;
 use crate::runtime::{Core, Follower};
 
 /// The base interval between attempts to reconnect to a seed that has left or failed. The three members whose
@@ -116,7 +116,7 @@ impl SeedWatch {
     /// - This node started recently.
     /// - This node has no peers.
     /// - This node appears in its own seed list.
-    pub(super) async fn join_former_peers(&self, node: &JoiningNode, join: impl AsyncFn(SocketAddr)) {
+    pub(super) async fn join_former_peers(&self, node: &JoiningContext, join: impl AsyncFn(SocketAddr)) {
         let mut former_peer = node.former_peer.subscribe();
         let joins = async {
             for _ in 0..MAX_FORMER_PEERS {

@@ -20,7 +20,7 @@ use tokio::sync::broadcast;
 use self::contents::{Contents, Phase};
 pub use self::options::MapOptions;
 use crate::context::actor_messages::ToReplicator;
-use crate::messaging::context::MessagingNode;
+use crate::messaging::context::MessagingContext;
 use crate::metrics::MapMetrics;
 use crate::network::Network;
 use crate::public_types::{MapEvent, ShareError, Stopped, SyncState};
@@ -50,7 +50,7 @@ const KEY_SAMPLE: usize = 64;
 
 /// The state that is shared by all maps that are open on one node.
 pub(super) struct Common {
-    pub(super) node: Arc<MessagingNode>,
+    pub(super) node: Arc<MessagingContext>,
     pub(super) clock: Arc<dyn Network>,
     /// The total size, in bytes, of the maps that share the `max_shared_state` budget.
     pub(super) pooled_bytes: AtomicUsize,
@@ -147,7 +147,7 @@ impl LocalMap {
         }
     }
 
-    pub(crate) fn node(&self) -> &Arc<MessagingNode> {
+    pub(crate) fn node(&self) -> &Arc<MessagingContext> {
         &self.common.node
     }
 

@@ -20,7 +20,7 @@ use memberlist_protocol::sync::lww_map::Write;
 use super::Pusher;
 use crate::maps::job::Turn;
 use crate::maps::legacy::{Changes, MapChanges};
-use crate::messaging::context::MessagingNode;
+use crate::messaging::context::MessagingContext;
 use crate::messaging::own_broadcasts::{Broadcast, BroadcastSent};
 use crate::metrics::DropReason;
 use crate::public_types::peer_message::{self, PeerMessage};
@@ -73,7 +73,7 @@ impl Broadcasts {
 
     /// Broadcasts pending map writes when they are due. The first write is sent immediately, and writes that
     /// follow it are batched into rounds.
-    pub(crate) fn advance(&mut self, node: &MessagingNode, turn: &mut Turn) {
+    pub(crate) fn advance(&mut self, node: &MessagingContext, turn: &mut Turn) {
         if self.queued_maps.is_empty() && self.last_round.is_empty() {
             return;
         }
@@ -109,7 +109,7 @@ impl Broadcasts {
     }
 
     /// Sends one round of broadcasts, and returns the number of bytes sent.
-    pub(crate) fn send_round(&mut self, node: &MessagingNode) -> usize {
+    pub(crate) fn send_round(&mut self, node: &MessagingContext) -> usize {
         let mut sent_bytes = 0;
         let mut sent_writes = 0;
         for _ in 0..MAX_ROUND_BROADCASTS {
@@ -192,7 +192,7 @@ fn take_writes(pusher: &Pusher, max_bytes: usize) -> (Vec<Write>, bool) {
 }
 
 /// Returns the delay after a round that has sent `sent_bytes`.
-fn round_interval(node: &MessagingNode, sent_bytes: usize) -> Duration {
+fn round_interval(node: &MessagingContext, sent_bytes: usize) -> Duration {
     let interval = if sent_bytes > node.core.config.gossiped_broadcast_size {
         // Large broadcasts travel over links, whose queues are limited.
         node.core.config.gossip_interval

@@ -25,7 +25,7 @@ mod serving;
 
 use self::handoff::HandoffReason;
 use self::replication::Replication;
-use super::context::MapsNode;
+use super::context::MapsContext;
 use super::job::Turn;
 use super::local_map::contents::Phase;
 use super::pushing::broadcasts::Broadcasts;
@@ -47,7 +47,7 @@ struct ScheduledMap {
 
 /// The actor that schedules replication for all maps.
 pub(crate) struct Replicator {
-    node: Rc<MapsNode>,
+    node: Rc<MapsContext>,
     state: Rc<RefCell<ReplicatorState>>,
     timer: Timer,
     /// A lock that ensures that only one page of map entries is built at a time. A page is a batch of entries
@@ -56,7 +56,7 @@ pub(crate) struct Replicator {
 }
 
 impl Replicator {
-    pub(crate) fn new(node: Rc<MapsNode>, state: Rc<RefCell<ReplicatorState>>) -> Self {
+    pub(crate) fn new(node: Rc<MapsContext>, state: Rc<RefCell<ReplicatorState>>) -> Self {
         Self { node, state, timer: Timer::default(), page_lock: Rc::default() }
     }
 

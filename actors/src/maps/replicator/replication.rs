@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::maps::context::MapsNode;
+use crate::maps::context::MapsContext;
 use crate::maps::flushing::Flusher;
 use crate::maps::job::Turn;
 use crate::maps::local_map::LocalMap;
@@ -61,7 +61,7 @@ struct BurstWindow {
 }
 
 impl Replication {
-    pub(super) fn new(node: Rc<MapsNode>, local_map: Arc<LocalMap>) -> Self {
+    pub(super) fn new(node: Rc<MapsContext>, local_map: Arc<LocalMap>) -> Self {
         let core = Rc::new(MapCore::new(node, local_map));
         let pusher = Rc::new(Pusher::new(core.clone()));
         let puller = Rc::new(Puller::new(core.clone()));

@@ -31,7 +31,7 @@ use tokio::time::timeout_at;
 use crate::context::NodeLocal;
 use crate::context::actor_messages::{BroadcastRequest, ToQueue};
 use crate::context::queued_broadcast::QueuedBroadcast;
-use crate::membership::context::MembershipNode;
+use crate::membership::context::MembershipContext;
 use crate::metrics::DropReason;
 use crate::metrics::actor_names::QUEUE;
 use crate::runtime::{LogLine, Reply, Timer, Wakeup, Wakeups, log, now};
@@ -108,13 +108,13 @@ impl QueueState {
 
 /// The actor that sends gossip packets and relays broadcasts.
 pub(crate) struct BroadcastQueue {
-    node: Rc<MembershipNode>,
+    node: Rc<MembershipContext>,
     state: Rc<RefCell<QueueState>>,
     timer: Timer,
 }
 
 impl BroadcastQueue {
-    pub(crate) fn new(node: Rc<MembershipNode>, state: Rc<RefCell<QueueState>>) -> Self {
+    pub(crate) fn new(node: Rc<MembershipContext>, state: Rc<RefCell<QueueState>>) -> Self {
         Self { node, state, timer: Timer::default() }
     }
 

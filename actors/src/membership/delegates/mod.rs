@@ -17,7 +17,7 @@ use memberlist_protocol::membership::{NodeId, View};
 use memberlist_protocol::wire::message::{Receipt, UserBroadcast};
 
 use crate::context::actor_messages::{RelayHeader, SharedStateRegistration, ToDelegates, ToQueue};
-use crate::membership::context::MembershipNode;
+use crate::membership::context::MembershipContext;
 use crate::messaging::broadcasts::is_gossiped;
 use crate::messaging::handlers::UnlinkedMessage;
 use crate::metrics::DropReason;
@@ -102,12 +102,12 @@ impl DelegatesState {
 
 /// The actor that connects the node to the application's actors.
 pub(crate) struct Delegates {
-    node: Rc<MembershipNode>,
+    node: Rc<MembershipContext>,
     state: Rc<RefCell<DelegatesState>>,
 }
 
 impl Delegates {
-    pub(crate) fn new(node: Rc<MembershipNode>, state: Rc<RefCell<DelegatesState>>) -> Self {
+    pub(crate) fn new(node: Rc<MembershipContext>, state: Rc<RefCell<DelegatesState>>) -> Self {
         Self { node, state }
     }
 

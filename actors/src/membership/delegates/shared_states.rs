@@ -18,7 +18,7 @@ use super::{Delegates, questions};
 use crate::context::NodeShared;
 use crate::context::actor_messages::SharedStateRegistration;
 use crate::joining::push_pull_now::push_pull_now;
-use crate::membership::context::MembershipNode;
+use crate::membership::context::MembershipContext;
 use crate::metrics::DropReason;
 use crate::public_types::{Export, Merge, NodeEvent};
 use crate::runtime::{Core, LogLine, Reply, Subject, join_all, log, logs};
@@ -200,7 +200,7 @@ async fn collect_states(core: &Core, exporters: Vec<Exporter>, is_join: bool) ->
 
 /// Encodes as many states as the size limit allows, and reports the states that are left out.
 fn encode_states(
-    node: &MembershipNode,
+    node: &MembershipContext,
     states: Vec<ExportedState>,
     registrations: &mut [SharedStateRegistration],
 ) -> Bytes {
@@ -223,7 +223,7 @@ fn encode_states(
 /// Counts and logs each state that has not fitted into `max` bytes. `sizes` has the key and size of every exported
 /// state. The application gets an event only if the state was not left out of the previous push/pull too.
 fn report_left_out(
-    node: &MembershipNode,
+    node: &MembershipContext,
     registrations: &mut [SharedStateRegistration],
     sizes: Vec<(&'static str, usize)>,
     left_out_keys: &[&str],

@@ -29,7 +29,7 @@ use crate::context::actor_messages::{
 };
 use crate::context::datagrams::{Target, UntypedDatagram};
 use crate::context::packets::Via;
-use crate::membership::context::MembershipNode;
+use crate::membership::context::MembershipContext;
 use crate::metrics::DropReason;
 use crate::metrics::actor_names::DETECTOR;
 use crate::public_types::{AskError, Cause, NodeEvent, NotSent, Pinged, SendError};
@@ -65,7 +65,7 @@ struct SilentStream {
 
 /// The actor that probes members.
 pub(crate) struct FailureDetector {
-    node: Rc<MembershipNode>,
+    node: Rc<MembershipContext>,
     state: Rc<RefCell<DetectorState>>,
     timer: Timer,
     /// The number of local stalls (process pauses) that have already been applied to this node's health
@@ -83,7 +83,7 @@ pub(crate) struct FailureDetector {
 }
 
 impl FailureDetector {
-    pub(crate) fn new(node: Rc<MembershipNode>, state: Rc<RefCell<DetectorState>>) -> Self {
+    pub(crate) fn new(node: Rc<MembershipContext>, state: Rc<RefCell<DetectorState>>) -> Self {
         let handled_stalls = node.core.counters.stalls.load(Relaxed);
         let round_start = node.detector.borrow().probing_since();
         Self {

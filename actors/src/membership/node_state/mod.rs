@@ -31,7 +31,7 @@ use memberlist_protocol::wire::message::{Alive, Dead, Message, Remembered, Suspe
 use rand::rngs::Xoshiro256PlusPlus;
 
 use crate::context::actor_messages::{FailedProbe, ToDelegates, ToDetector, ToQueue, ToState};
-use crate::membership::context::MembershipNode;
+use crate::membership::context::MembershipContext;
 use crate::metrics::actor_names::STATE;
 use crate::metrics::increment;
 use crate::public_types::NodeEvent;
@@ -106,7 +106,7 @@ impl MembershipState {
 
 /// The actor that owns the membership table.
 pub(crate) struct NodeState {
-    node: Rc<MembershipNode>,
+    node: Rc<MembershipContext>,
     state: Rc<RefCell<MembershipState>>,
     timer: Timer,
     /// The source of the update that is being handled.
@@ -117,7 +117,7 @@ pub(crate) struct NodeState {
 }
 
 impl NodeState {
-    pub(crate) fn new(node: Rc<MembershipNode>, state: Rc<RefCell<MembershipState>>) -> Self {
+    pub(crate) fn new(node: Rc<MembershipContext>, state: Rc<RefCell<MembershipState>>) -> Self {
         Self {
             node,
             state,

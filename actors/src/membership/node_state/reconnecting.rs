@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use super::NodeState;
 use crate::context::actor_messages::{AfterPing, JoinFailure, PushPull, ToDetector, ToTransport};
 use crate::joining::lookup;
-use crate::membership::context::MembershipNode;
+use crate::membership::context::MembershipContext;
 use crate::metrics::increment;
 use crate::runtime::{LogLine, log, logs};
 
@@ -57,7 +57,7 @@ impl NodeState {
 
 /// Tries once to reconnect to a missing member, and returns whether that succeeded. Most attempts end before the
 /// push/pull starts: either the member does not answer, or it has become alive again in the meantime.
-async fn try_reconnect(node: &MembershipNode, attempt: ReconnectAttempt) -> bool {
+async fn try_reconnect(node: &MembershipContext, attempt: ReconnectAttempt) -> bool {
     if attempt.way == ReconnectMethod::Ping
         && let ReconnectTarget::Member(name) = &attempt.whom
     {
@@ -79,7 +79,7 @@ async fn try_reconnect(node: &MembershipNode, attempt: ReconnectAttempt) -> bool
 }
 
 /// Returns whether any instance of the member `name` answers a ping.
-async fn ping(node: &MembershipNode, name: &Name, addr: SocketAddr) -> bool {
+async fn ping(node: &MembershipContext, name: &Name, addr: SocketAddr) -> bool {
     let any_instance = NodeId::new(name.clone(), NodeId::ANY_RUN);
     let (reply, response) = oneshot::channel();
     node.shared.command(ToDetector::Ping {
@@ -90,7 +90,7 @@ async fn ping(node: &MembershipNode, name: &Name, addr: SocketAddr) -> bool {
 }
 
 /// Looks up the current address of a seed, and joins it. Returns whether that succeeded.
-async fn reconnect_to_seed(node: &MembershipNode, seed_addr: SocketAddr) -> bool {
+async fn reconnect_to_seed(node: &MembershipContext, seed_addr: SocketAddr) -> bool {
     match lookup::resolve_seed_again(&node.joining, seed_addr).await {
         Ok(Some((addr, expected_name))) => {
             // Unlike a join, a rejoin refuses a peer that does not belong to this node's former cluster.
@@ -107,7 +107,7 @@ async fn reconnect_to_seed(node: &MembershipNode, seed_addr: SocketAddr) -> bool
 
 /// Asks Transport for a push/pull with the node at `addr`, and logs the result. Returns whether it succeeded.
 async fn push_pull(
-    node: &MembershipNode,
+    node: &MembershipContext,
     addr: SocketAddr,
     expected_name: Option<Name>,
     reason: PushPull,
@@ -130,7 +130,7 @@ async fn push_pull(
     }
 }
 
-fn log_failure(node: &MembershipNode, addr: SocketAddr, failure: JoinFailure) {
+fn log_failure(node: &MembershipContext, addr: SocketAddr, failure: JoinFailure) {
     let error = logs::text(failure.error);
     log!(node.core, LogLine::PushPullFailed, debug, %addr, %error, "push/pull failed");
 }

@@ -15,7 +15,7 @@ use memberlist_protocol::wire::{WireError, hashicorp};
 use crate::context::actor_messages::ToDetector;
 use crate::context::streams::limits::StreamPermit;
 use crate::context::streams::{FramedStream, MAX_PING, StreamError, report_failure};
-use crate::membership::transport::TransportNode;
+use crate::membership::transport::TransportContext;
 use crate::membership::transport::push_pull::Joiner;
 use crate::membership::transport::{join_check, key_commands, packet_streams, push_pull};
 use crate::messaging::handlers::{IncomingMessage, Payload};
@@ -29,7 +29,7 @@ use crate::security::mismatch::{describe_difference, describe_drop};
 /// Serves an incoming stream. If that fails, the error is logged. The error is also reported to the peer if
 /// the peer's protocol allows it.
 pub(crate) async fn serve(
-    node: Rc<TransportNode>,
+    node: Rc<TransportContext>,
     permit: StreamPermit,
     connection: Box<dyn Connection>,
     from: SocketAddr,
@@ -50,7 +50,7 @@ pub(crate) async fn serve(
 
 /// Reads the handshake, and runs the protocol for the kind of stream that it names.
 async fn serve_kind(
-    node: &Rc<TransportNode>,
+    node: &Rc<TransportContext>,
     permit: &StreamPermit,
     stream: &mut FramedStream<'_>,
     from: SocketAddr,
@@ -74,17 +74,17 @@ async fn serve_kind(
     }
 }
 
-fn supports_packet_streams(node: &TransportNode) -> bool {
+fn supports_packet_streams(node: &TransportContext) -> bool {
     node.core.config.wire.has_version_4(node.core.view.borrow().local().versions)
 }
 
-fn supports_join_checks(node: &TransportNode) -> bool {
+fn supports_join_checks(node: &TransportContext) -> bool {
     node.core.config.wire.has_version_5(node.core.view.borrow().local().versions)
 }
 
 /// Serves a push/pull. If it was a join, also updates the joining node's key or label, and answers its join check.
 async fn serve_push_pull(
-    node: &Rc<TransportNode>,
+    node: &Rc<TransportContext>,
     permit: &StreamPermit,
     stream: &mut FramedStream<'_>,
     from: SocketAddr,
@@ -107,7 +107,7 @@ async fn serve_push_pull(
 /// Answers the ping in `frame`, unless it is addressed to another node. Except during a join check, also asks
 /// FailureDetector to check whether UDP reaches the sender.
 async fn answer_ping(
-    node: &TransportNode,
+    node: &TransportContext,
     stream: &mut FramedStream<'_>,
     frame: &[u8],
     from: SocketAddr,
@@ -136,7 +136,7 @@ async fn answer_ping(
 
 /// Delivers a user message in the format of HashiCorp's memberlist, which has neither a type nor a sender's name.
 async fn receive_user_message(
-    node: &TransportNode,
+    node: &TransportContext,
     stream: &mut FramedStream<'_>,
     from: SocketAddr,
 ) -> Result<(), StreamError> {
@@ -174,7 +174,7 @@ async fn send_rejection(stream: &mut FramedStream<'_>, failure: &StreamError) {
     }
 }
 
-fn log_failure(node: &TransportNode, stream: &FramedStream<'_>, failure: StreamError, from: SocketAddr) {
+fn log_failure(node: &TransportContext, stream: &FramedStream<'_>, failure: StreamError, from: SocketAddr) {
     match failure {
         StreamError::OtherWire | StreamError::Refused(_) | StreamError::Tls(_) | StreamError::Revoked(_) => {}
         StreamError::Timeout => {

@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 
 use memberlist_protocol::membership::canonical;
 
-use super::{Transport, TransportNode, TransportState, accepted_streams};
+use super::{Transport, TransportContext, TransportState, accepted_streams};
 use crate::context::streams::limits::StreamUse;
 use crate::context::streams::sources::StreamEntry;
 use crate::metrics::actor_names::TRANSPORT;
@@ -28,7 +28,7 @@ const MAX_PEER_ERRORS_PER_TURN: usize = 64;
 
 impl TransportState {
     /// Accepts as many incoming streams as the limits allow. After an error, accepting pauses for a backoff delay.
-    pub(super) fn accept_streams(&mut self, node: &TransportNode, cx: &mut Context<'_>) -> io::Result<()> {
+    pub(super) fn accept_streams(&mut self, node: &TransportContext, cx: &mut Context<'_>) -> io::Result<()> {
         if let Err(error) = self.poll_listener(node, cx) {
             node.core.counters.count_drop(DropReason::AcceptFailed);
             log!(node.core, LogLine::NotAccepted, warn, %error, "failed to accept a stream");
@@ -48,13 +48,13 @@ impl TransportState {
         Ok(())
     }
 
-    pub(super) fn update_stream_metrics(&self, node: &TransportNode) {
+    pub(super) fn update_stream_metrics(&self, node: &TransportContext) {
         let open_streams = self.limits.all() + self.limits.uploads();
         node.core.counters.streams_open.store(open_streams as u64, Relaxed);
     }
 
     /// Takes new connections from the listener until it has no more, or a limit is reached.
-    fn poll_listener(&mut self, node: &TransportNode, cx: &mut Context<'_>) -> io::Result<()> {
+    fn poll_listener(&mut self, node: &TransportContext, cx: &mut Context<'_>) -> io::Result<()> {
         let mut rejected = 0;
         let mut peer_errors = 0;
         while self.accept_backoff.is_over() && self.has_room() {
@@ -99,7 +99,7 @@ impl TransportState {
     /// false if the stream was rejected and closed instead.
     fn queue_stream(
         &mut self,
-        node: &TransportNode,
+        node: &TransportContext,
         connection: Box<dyn Connection>,
         from: SocketAddr,
     ) -> bool {

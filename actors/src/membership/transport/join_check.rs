@@ -27,7 +27,7 @@ use crate::context::streams::limits::{StreamPermit, StreamUse};
 use crate::context::streams::{self, FramedStream, StreamError};
 use crate::joining::attempts::peer_reports::DueReport;
 use crate::joining::decision::{Dial, PeerReport, PeerStatus};
-use crate::membership::transport::TransportNode;
+use crate::membership::transport::TransportContext;
 use crate::messaging::dispatch::established::IsEstablished;
 
 /// Maximum size of a frame, in bytes. Later versions may append fields.
@@ -52,7 +52,7 @@ pub(crate) struct CheckTurns {
 
 /// The stream of a successful join, on which the peer is still to report.
 pub(super) struct JoinCheck<'a> {
-    node: &'a TransportNode,
+    node: &'a TransportContext,
     stream: FramedStream<'a>,
     peer: NodeId,
     /// Receives the result of the check.
@@ -64,7 +64,7 @@ impl<'a> JoinCheck<'a> {
     /// Returns the check to run, or `None` if the peer at `addr` need not be asked. If the peer does not support
     /// checks, records a default report for it, and also returns `None`.
     pub(super) fn begin(
-        node: &'a TransportNode,
+        node: &'a TransportContext,
         stream: FramedStream<'a>,
         permit: StreamPermit,
         peer: &NodeId,
@@ -153,7 +153,7 @@ impl<'a> JoinCheck<'a> {
 /// Waits for the peer's [turn](CheckTurns), but not for long, because a slow or broken peer must not delay the start.
 /// Returns `None` after a timeout, in which case the caller proceeds out of turn.
 async fn take_turn(
-    node: &TransportNode,
+    node: &TransportContext,
     status: PeerStatus,
     round_trip: Duration,
 ) -> Option<MutexGuard<'_, ()>> {
@@ -166,7 +166,7 @@ async fn take_turn(
 /// Responds to the check of a node that has just joined with the advertised address `addr`. An error usually means
 /// that the node has no further question.
 pub(super) async fn serve(
-    node: &TransportNode,
+    node: &TransportContext,
     permit: &StreamPermit,
     stream: &mut FramedStream<'_>,
     joiner: NodeId,

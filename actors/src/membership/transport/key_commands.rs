@@ -23,14 +23,14 @@ use zeroize::Zeroize;
 use crate::context::actor_messages::{Answer, MemberCommand};
 use crate::context::streams::limits::{StreamLimits, StreamPermit, StreamUse};
 use crate::context::streams::{FramedStream, StreamCredentials, StreamError, report_failure};
-use crate::membership::transport::{TransportNode, other_keys, push_pull, reply_with};
+use crate::membership::transport::{TransportContext, other_keys, push_pull, reply_with};
 use crate::metrics::{DropReason, increment};
 use crate::runtime::{LogLine, log, logs};
 
 /// Sends `request` to `member`. The request is either a key rotation command or a query for the list of dead
 /// members. It is cancelled if the requester stops waiting for the reply.
 pub(crate) async fn run(
-    node: Rc<TransportNode>,
+    node: Rc<TransportContext>,
     permit: StreamPermit,
     member: Arc<Member>,
     request: MemberCommand,
@@ -53,7 +53,7 @@ pub(crate) async fn run(
 /// Sends a key rotation command to the node `to` at `addr`, and returns that node's rotation status. Without
 /// `credentials`, the stream uses this node's current key and label.
 async fn send(
-    node: &TransportNode,
+    node: &TransportContext,
     _permit: &StreamPermit,
     to: NodeId,
     addr: SocketAddr,
@@ -74,7 +74,7 @@ async fn send(
 
 /// Opens a stream, writes `command`, and reads the response.
 async fn exchange(
-    node: &TransportNode,
+    node: &TransportContext,
     to: &NodeId,
     addr: SocketAddr,
     command: RotationCommand,
@@ -98,7 +98,7 @@ async fn exchange(
 
 /// Receives a key rotation command from a peer, executes it, and responds with this node's status.
 pub(crate) async fn serve(
-    node: &Rc<TransportNode>,
+    node: &Rc<TransportContext>,
     stream: &mut FramedStream<'_>,
     from: SocketAddr,
 ) -> Result<(), StreamError> {
@@ -168,7 +168,7 @@ fn is_hand_over(command: &RotationCommand, stream: &FramedStream<'_>) -> bool {
 /// During a manual rotation, the operator configures both the old and the new value. A joining node that has
 /// both values configured keeps its setting.
 pub(crate) fn hand_over(
-    node: &Rc<TransportNode>,
+    node: &Rc<TransportContext>,
     limits: &Rc<StreamLimits>,
     joiner: NodeId,
     addr: SocketAddr,
@@ -203,7 +203,7 @@ pub(crate) fn hand_over(
 
 /// Spawns a task that sends `commands` to a joining node, until one of them fails.
 fn start_hand_over(
-    node: &Rc<TransportNode>,
+    node: &Rc<TransportContext>,
     limits: &Rc<StreamLimits>,
     joiner: NodeId,
     addr: SocketAddr,
@@ -245,7 +245,7 @@ fn start_hand_over(
 ///
 /// During a rotation by rollouts, both nodes have both keys, and neither node can tell which key is the newer one.
 fn warn_if_key_is_missing(
-    node: &Rc<TransportNode>,
+    node: &Rc<TransportContext>,
     limits: &Rc<StreamLimits>,
     joiner: NodeId,
     addr: SocketAddr,

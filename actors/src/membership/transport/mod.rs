@@ -27,11 +27,11 @@ use crate::context::streams::limits::{StreamLimits, StreamPermit, StreamUse};
 use crate::context::streams::sources::Accepted;
 use crate::context::streams::{self, FramedStream, StreamError};
 use crate::context::{NodeLocal, NodeShared};
-use crate::joining::JoiningNode;
-use crate::membership::context::MembershipNode;
-use crate::messaging::context::MessagingNode;
+use crate::joining::JoiningContext;
+use crate::membership::context::MembershipContext;
+use crate::messaging::context::MessagingContext;
 use crate::messaging::local::MessagingLocal;
-use crate::messaging::peer_link::LinkNode;
+use crate::messaging::peer_link::LinkContext;
 use crate::messaging::uploads;
 use crate::metrics::DropReason;
 use crate::metrics::actor_names::TRANSPORT;
@@ -60,7 +60,7 @@ use former_instances::FormerInstances;
 use join_check::{CheckTurns, JoinCheck};
 use packet_streams::{ReceivedPackets, StreamPacket};
 
-/// The number of bytes that one permit of [`TransportNode::state_reply_memory`] represents.
+/// The number of bytes that one permit of [`TransportContext::state_reply_memory`] represents.
 const BYTES_PER_MEMORY_PERMIT: usize = 1024;
 
 /// The state of Transport, which survives a restart of the actor.
@@ -96,7 +96,7 @@ impl TransportState {
 
     /// Accepts waiting connections, and returns whether any input is ready or any pending output can be written. If
     /// not, the task of `cx` is woken when that changes.
-    fn has_network_work(&mut self, node: &TransportNode, cx: &mut task::Context<'_>) -> bool {
+    fn has_network_work(&mut self, node: &TransportContext, cx: &mut task::Context<'_>) -> bool {
         let endpoint = &*node.local.endpoint;
         let is_readable = self.read_backoff.is_over() && endpoint.poll_readable(cx).is_ready();
 
@@ -122,16 +122,16 @@ impl TransportState {
 }
 
 /// The contexts that Transport uses, and the state that it shares only with the tasks of its streams.
-pub(crate) struct TransportNode {
+pub(crate) struct TransportContext {
     core: Arc<Core>,
     shared: Arc<NodeShared>,
     local: Rc<NodeLocal>,
-    joining: Arc<JoiningNode>,
-    messaging: Arc<MessagingNode>,
+    joining: Arc<JoiningContext>,
+    messaging: Arc<MessagingContext>,
     local_messaging: Rc<MessagingLocal>,
-    membership: Rc<MembershipNode>,
+    membership: Rc<MembershipContext>,
     /// Transport starts the PeerLinks, and passes the accepted connections of links to them.
-    peer_links: Rc<LinkNode>,
+    peer_links: Rc<LinkContext>,
     /// This node's previous instances, from before it restarted or rejoined.
     former_instances: RefCell<FormerInstances>,
     /// Limits the memory used by push/pull replies that are being sent.
@@ -142,10 +142,10 @@ pub(crate) struct TransportNode {
     stream_packets: mpsc::Sender<StreamPacket>,
 }
 
-impl TransportNode {
+impl TransportContext {
     pub(crate) fn new(
-        membership: Rc<MembershipNode>,
-        peer_links: LinkNode,
+        membership: Rc<MembershipContext>,
+        peer_links: LinkContext,
         former_instances: FormerInstances,
         stream_packets: mpsc::Sender<StreamPacket>,
     ) -> Self {
@@ -175,7 +175,7 @@ impl TransportNode {
 
 /// The actor that owns the node's network I/O.
 pub(crate) struct Transport {
-    node: Rc<TransportNode>,
+    node: Rc<TransportContext>,
     state: Rc<RefCell<TransportState>>,
     timer: Timer,
     /// Whether the packet that is being handled arrived over UDP rather than a packet stream.
@@ -183,7 +183,7 @@ pub(crate) struct Transport {
 }
 
 impl Transport {
-    pub(crate) fn new(node: Rc<TransportNode>, state: Rc<RefCell<TransportState>>) -> Self {
+    pub(crate) fn new(node: Rc<TransportContext>, state: Rc<RefCell<TransportState>>) -> Self {
         Self { node, state, timer: Timer::default(), is_datagram: Cell::new(true) }
     }
 
@@ -359,7 +359,7 @@ async fn reply_with<T>(mut reply: Reply<T>, work: impl Future<Output = T>) {
 /// A rejoin skips this ping, because it may go through any node of this node's former cluster. Instead, a
 /// rejoin checks the peer's membership state before confirming the join.
 async fn join(
-    node: &Rc<TransportNode>,
+    node: &Rc<TransportContext>,
     permit: StreamPermit,
     expected_name: Option<Name>,
     addr: SocketAddr,

@@ -22,12 +22,12 @@ use memberlist_protocol::wire::stream::StreamKind;
 
 use crate::context::streams::limits::StreamPermit;
 use crate::context::streams::{StreamError, answers_ping};
-use crate::membership::transport::TransportNode;
+use crate::membership::transport::TransportContext;
 use crate::runtime::{LogLine, Subject, log, logs};
 
 /// Returns the keys to try after a peer has rejected this node's current key. Returns no keys if this node
 /// has live peers, because the current key must then be correct.
-pub(crate) fn candidate_keys(node: &TransportNode) -> Vec<Key> {
+pub(crate) fn candidate_keys(node: &TransportContext) -> Vec<Key> {
     let credentials = &node.shared.credentials;
     match &credentials.keyring {
         Some(keyring) if credentials.encrypts() && is_alone(node) => keyring.fallback_keys(),
@@ -39,7 +39,7 @@ pub(crate) fn candidate_keys(node: &TransportNode) -> Vec<Key> {
 /// Switches to the first key that the peer accepts. Returns true if the primary key has changed, in which
 /// case the rejected operation should be retried.
 pub(crate) async fn try_other_keys(
-    node: &Rc<TransportNode>,
+    node: &Rc<TransportContext>,
     _permit: &StreamPermit,
     addr: SocketAddr,
     refused_key: Option<KeyId>,
@@ -63,16 +63,16 @@ pub(crate) async fn try_other_keys(
 }
 
 /// Returns the ID of the key with which this node currently encrypts.
-pub(super) fn primary_key(node: &TransportNode) -> Option<KeyId> {
+pub(super) fn primary_key(node: &TransportContext) -> Option<KeyId> {
     node.local.codec().seals().primary()
 }
 
-fn is_alone(node: &TransportNode) -> bool {
+fn is_alone(node: &TransportContext) -> bool {
     node.core.view.borrow().alive_count() == 1
 }
 
 /// Switches to the key that the node at `addr` accepts.
-async fn switch_to_key(node: &Rc<TransportNode>, addr: SocketAddr, key: Key) {
+async fn switch_to_key(node: &Rc<TransportContext>, addr: SocketAddr, key: Key) {
     let Some(keyring) = &node.shared.credentials.keyring else { return };
     let line = LogLine::OtherKey.of(Subject::At(addr));
     let id = key.id();
@@ -95,7 +95,11 @@ async fn switch_to_key(node: &Rc<TransportNode>, addr: SocketAddr, key: Key) {
 
 /// Sends a ping encrypted with `key` to whichever node is listening at `addr`. Returns true if the ping is
 /// answered.
-async fn ping_with_key(node: &Rc<TransportNode>, addr: SocketAddr, key: &Key) -> Result<bool, StreamError> {
+async fn ping_with_key(
+    node: &Rc<TransportContext>,
+    addr: SocketAddr,
+    key: &Key,
+) -> Result<bool, StreamError> {
     let mut stream = node.connect(addr).await?;
     stream.open_under(StreamKind::Ping, key).await?;
     let seq = 0;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::context::actor_messages::Backlog;
-use crate::messaging::context::MessagingNode;
+use crate::messaging::context::MessagingContext;
 use crate::messaging::subscription::Subscription;
 use crate::public_types::address::Address;
 use crate::runtime::now;
@@ -25,7 +25,7 @@ const TEMPORARY_LIFETIME: Duration = Duration::from_millis(1);
 /// The guard holds a `Recipient`, so an actor that stores its own guard runs until it calls `ctx.stop()`.
 #[must_use = "the address ends when this guard is dropped; keep the guard in a variable or a field"]
 pub struct Exposed<M> {
-    node: Arc<MessagingNode>,
+    node: Arc<MessagingContext>,
     /// The random number of the actor's handler.
     number: u64,
     /// Keeps that handler registered.
@@ -35,7 +35,7 @@ pub struct Exposed<M> {
 }
 
 impl<M> Exposed<M> {
-    pub(crate) fn new(node: Arc<MessagingNode>, number: u64, serving: Subscription) -> Self {
+    pub(crate) fn new(node: Arc<MessagingContext>, number: u64, serving: Subscription) -> Self {
         Self { node, number, serving, created_at: now(), message: PhantomData }
     }
 

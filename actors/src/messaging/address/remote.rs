@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use memberlist_protocol::membership::{MemberState, NodeId, View};
 
 use super::watch;
-use crate::messaging::context::MessagingNode;
+use crate::messaging::context::MessagingContext;
 use crate::messaging::peer::{Peer, Sent};
 use crate::public_types::address::Address;
 use crate::public_types::peer_message::PeerMessage;
@@ -49,7 +49,7 @@ pub struct Remote<M> {
 impl<M: PeerMessage> Remote<M> {
     /// `is_connected` returns whether a node has a connection to this node.
     pub(crate) fn new(
-        node: Arc<MessagingNode>,
+        node: Arc<MessagingContext>,
         address: &Address<M>,
         is_connected: impl FnOnce(&NodeId) -> bool,
     ) -> Self {

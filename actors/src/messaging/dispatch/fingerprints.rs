@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::messaging::answers::HandlerResult;
-use crate::messaging::context::MessagingNode;
+use crate::messaging::context::MessagingContext;
 use crate::messaging::handlers::route::{describe_sender, refuse};
 use crate::messaging::handlers::{IncomingMessage, Payload, UnlinkedMessage};
 use crate::messaging::local::MessagingLocal;
@@ -136,7 +136,7 @@ impl MessagingLocal {
 
 /// Requests the encoded schema of the type `wire_kind` from `peer`.
 async fn request_schema(
-    node: &MessagingNode,
+    node: &MessagingContext,
     peer: &NodeId,
     wire_kind: &str,
 ) -> Result<MessageBytes, String> {
@@ -200,7 +200,7 @@ fn send_receipt(reply: Option<Reply<Receipt>>, receipt: Receipt) {
 }
 
 /// Records and logs that the sender's type is incompatible with `served`, the type of the local handler.
-fn report_mismatch(node: &MessagingNode, from: &Sender, served: &MessageType, reason: &str) {
+fn report_mismatch(node: &MessagingContext, from: &Sender, served: &MessageType, reason: &str) {
     let core = &node.core;
     let Some(peer) = from.id() else {
         log_refusal(core, from, served, FIELDS_DIFFER, reason);

@@ -17,7 +17,7 @@ use memberlist_protocol::wire::handler_name::HandlerName;
 use tokio::time::Instant;
 
 use crate::context::datagrams::Target;
-use crate::messaging::context::MessagingNode;
+use crate::messaging::context::MessagingContext;
 use crate::messaging::message_bytes::{MessageBytes, encode_message};
 use crate::messaging::outcome::{self, OutcomeReceiver, UnseenFailure, UnseenFailures};
 use crate::messaging::requests::Response;
@@ -49,7 +49,7 @@ pub struct Peer {
     /// False for the library's one-way messages, whose losses it repairs or reports elsewhere.
     logs_losses: bool,
     pub(super) trace: TraceSource,
-    pub(crate) node: Arc<MessagingNode>,
+    pub(crate) node: Arc<MessagingContext>,
     /// The link of the first one-way message. Finding it again would cost a lock that all peers share.
     cached_link: OnceLock<Arc<Link>>,
     unseen_failures: UnseenFailures,
@@ -70,7 +70,7 @@ impl std::fmt::Debug for Peer {
 }
 
 impl Peer {
-    pub(crate) fn new(id: NodeId, node: Arc<MessagingNode>) -> Self {
+    pub(crate) fn new(id: NodeId, node: Arc<MessagingContext>) -> Self {
         Self {
             id,
             number: 0,

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use super::connection::IDLE_TIMEOUT;
 use crate::context::streams::{FramedStream, StreamError, dial};
-use crate::messaging::peer_link::LinkNode;
+use crate::messaging::peer_link::LinkContext;
 use crate::messaging::send_queues::message::{MessageKind, OutboundMessage, assumed_welcome};
 use crate::messaging::send_queues::peer_queue::Link;
 use crate::network::Connection;
@@ -38,7 +38,7 @@ struct NextMessage {
 ///
 /// Returns [`StreamError::Unserved`] when it closes the link deliberately.
 pub(super) async fn run(
-    node: &LinkNode,
+    node: &LinkContext,
     link: &Arc<Link>,
     carrier: Carrier,
     first_connection: Box<dyn Connection>,

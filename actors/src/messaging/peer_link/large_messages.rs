@@ -27,7 +27,7 @@ use crate::context::actor_messages::ToDelegates;
 use crate::context::streams::limits::StreamPermit;
 use crate::context::streams::{FramedStream, StreamError};
 use crate::messaging::handlers::Payload;
-use crate::messaging::peer_link::LinkNode;
+use crate::messaging::peer_link::LinkContext;
 use crate::messaging::send_queues::message::MessageKind;
 use crate::messaging::send_queues::peer_queue::Link;
 use crate::messaging::send_queues::types::SentTypes;
@@ -190,7 +190,7 @@ async fn read_acknowledgement(
 
 /// Receives large messages from a peer over the bulk connection, and acknowledges each one.
 pub(super) async fn serve(
-    node: &LinkNode,
+    node: &LinkContext,
     permit: &StreamPermit,
     stream: &mut FramedStream<'_>,
     inbound: &Inbound,
@@ -222,7 +222,7 @@ pub(super) async fn serve(
 
 /// Delivers a message unless it is a duplicate, and records its receipt. `frame` was decoded from `frame_bytes`.
 async fn receive_message(
-    node: &LinkNode,
+    node: &LinkContext,
     inbound: &Inbound,
     connection: &InboundConnection,
     frame: &MessageFrame<'_>,
@@ -261,7 +261,7 @@ async fn receive_message(
 }
 
 /// Passes a broadcast to Delegates, which drops duplicates.
-async fn deliver_broadcast(node: &LinkNode, mut payload: Bytes) -> Result<Receipt, StreamError> {
+async fn deliver_broadcast(node: &LinkContext, mut payload: Bytes) -> Result<Receipt, StreamError> {
     let (address, address_len) = codec::decode_address(&payload)?;
     let PayloadAddress::Broadcast { origin, id, kind } = address else { return Err(WireError::Kind.into()) };
     let broadcast = UserBroadcast { origin, id, kind, bytes: payload.split_off(address_len) };

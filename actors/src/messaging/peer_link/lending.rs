@@ -29,7 +29,7 @@ use actix_rt::ArbiterHandle;
 use memberlist_protocol::internal::lock;
 use tokio::time::{Instant, Sleep, sleep};
 
-use super::LinkNode;
+use super::LinkContext;
 use super::buffers::FrameLimits;
 use super::connection::{Connection, Interruption, LinkEnd};
 use crate::context::streams::{FramedStream, StreamError};
@@ -101,7 +101,7 @@ impl<E> Loan<E> {
 /// Runs the main connection of a link until it fails or closes. `on_node` is called on the node's thread whenever
 /// [`LinkEnd::needs_node`] is true.
 pub(super) async fn run<E: LinkEnd + Send + 'static>(
-    node: &LinkNode,
+    node: &LinkContext,
     stream: &mut FramedStream<'_>,
     end: E,
     limits: FrameLimits,
@@ -119,7 +119,7 @@ pub(super) async fn run<E: LinkEnd + Send + 'static>(
 
 /// The node's side of a loan.
 struct Lender<'a, E> {
-    node: &'a LinkNode,
+    node: &'a LinkContext,
     loan: Arc<Mutex<Loan<E>>>,
     /// The timer for the next check, while the connection is lent.
     check_timer: Option<Pin<Box<Sleep>>>,

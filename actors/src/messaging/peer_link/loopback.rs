@@ -20,7 +20,7 @@ use crate::context::streams::StreamError;
 use crate::messaging::answers::{Answer, AnswerSink, HandlerResult};
 use crate::messaging::handlers::{IncomingMessage, Payload};
 use crate::messaging::message_bytes::MessageBytes;
-use crate::messaging::peer_link::LinkNode;
+use crate::messaging::peer_link::LinkContext;
 use crate::messaging::send_queues::message::{MessageKind, assumed_welcome};
 use crate::messaging::send_queues::peer_queue::Link;
 use crate::messaging::send_queues::types::{ReceivedTypes, SentTypes};
@@ -35,7 +35,7 @@ const MAX_MESSAGES_PER_TURN: usize = 64;
 ///
 /// Returns [`StreamError::Unserved`] when it closes the link deliberately.
 pub(super) async fn run(
-    node: &LinkNode,
+    node: &LinkContext,
     link: &Arc<Link>,
     carrier: Carrier,
     established_at: &mut Option<Instant>,
@@ -78,7 +78,7 @@ pub(super) async fn run(
 
 /// Stands in for both ends of one of the link's two connections.
 struct Loopback<'a> {
-    node: &'a LinkNode,
+    node: &'a LinkContext,
     link: &'a Arc<Link>,
     carrier: Carrier,
     from: Sender,
@@ -100,7 +100,7 @@ struct TakenMessage {
 }
 
 impl<'a> Loopback<'a> {
-    fn new(node: &'a LinkNode, link: &'a Arc<Link>, carrier: Carrier) -> Result<Self, StreamError> {
+    fn new(node: &'a LinkContext, link: &'a Arc<Link>, carrier: Carrier) -> Result<Self, StreamError> {
         let key = InboundKey { peer: link.peer.clone(), is_authenticated: true };
         let inbound = node.inbounds.get_or_create(&node.core, key).ok_or(StreamError::Unserved)?;
         if carrier == Carrier::Main {

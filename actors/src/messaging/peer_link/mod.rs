@@ -27,7 +27,7 @@ use memberlist_protocol::link::{Carrier, RedialBackoff};
 use tokio::sync::Semaphore;
 
 use crate::context::{NodeLocal, NodeShared};
-use crate::messaging::context::MessagingNode;
+use crate::messaging::context::MessagingContext;
 use crate::messaging::local::MessagingLocal;
 use crate::messaging::send_queues::Link;
 use crate::messaging::send_queues::ToLink;
@@ -70,11 +70,11 @@ struct ConnectionState {
 }
 
 /// What all PeerLinks of a node and their connections use.
-pub(crate) struct LinkNode {
+pub(crate) struct LinkContext {
     core: Arc<Core>,
     shared: Arc<NodeShared>,
     local: Rc<NodeLocal>,
-    messaging: Arc<MessagingNode>,
+    messaging: Arc<MessagingContext>,
     local_messaging: Rc<MessagingLocal>,
     /// The receive-side state of the links from peers to this node.
     inbounds: Arc<Inbounds>,
@@ -92,7 +92,7 @@ struct LinkCapacity {
     outbound_permits: Semaphore,
 }
 
-impl LinkNode {
+impl LinkContext {
     pub(crate) fn new(local_messaging: Rc<MessagingLocal>, inbounds: Arc<Inbounds>) -> Self {
         let capacity = LinkCapacity {
             last_refused: Mutex::default(),
@@ -132,7 +132,7 @@ impl LinkNode {
 
 /// The actor that owns the connections to one peer.
 pub(crate) struct PeerLink {
-    node: Rc<LinkNode>,
+    node: Rc<LinkContext>,
     link: Arc<Link>,
     /// Indexed by [`Carrier`].
     connections: Rc<RefCell<[ConnectionState; 2]>>,

@@ -23,7 +23,7 @@ use tokio::time::timeout;
 use super::buffers::FrameLimits;
 use super::sending::{MAX_WELCOME, SendingEnd};
 use crate::context::streams::{FramedStream, StreamError, dial, report_failure};
-use crate::messaging::peer_link::{LinkNode, hashicorp, large_messages, lending, loopback};
+use crate::messaging::peer_link::{LinkContext, hashicorp, large_messages, lending, loopback};
 use crate::messaging::send_queues::ToLink;
 use crate::messaging::send_queues::peer_queue::Link;
 use crate::messaging::send_queues::types::SentTypes;
@@ -38,7 +38,7 @@ const DIAL_PERMIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A guard that notifies PeerLink when the connection ends, for any reason.
 struct ConnectionEndGuard {
-    node: Rc<LinkNode>,
+    node: Rc<LinkContext>,
     link: Arc<Link>,
     carrier: Carrier,
     /// Set once the handshake has succeeded.
@@ -59,7 +59,7 @@ impl Drop for ConnectionEndGuard {
 }
 
 /// Dials the peer and runs the connection until it ends.
-pub(crate) async fn run(node: Rc<LinkNode>, link: Arc<Link>, carrier: Carrier) {
+pub(crate) async fn run(node: Rc<LinkContext>, link: Arc<Link>, carrier: Carrier) {
     let mut guard = ConnectionEndGuard {
         node: node.clone(),
         link: link.clone(),
@@ -88,7 +88,7 @@ pub(crate) async fn run(node: Rc<LinkNode>, link: Arc<Link>, carrier: Carrier) {
     );
 }
 
-fn report_refusal(node: &LinkNode, link: &Link, remote: Option<SocketAddr>, refusal: &Refusal) {
+fn report_refusal(node: &LinkContext, link: &Link, remote: Option<SocketAddr>, refusal: &Refusal) {
     let local_addr = node.core.view.borrow().local().addr;
     let remote = remote.unwrap_or(local_addr);
 
@@ -101,7 +101,7 @@ fn report_refusal(node: &LinkNode, link: &Link, remote: Option<SocketAddr>, refu
 /// Establishes the connection, and sends messages until it ends. Records the peer's address and the time of the
 /// handshake in `guard`. The link to this node itself and links to HashiCorp's memberlist have their own loops.
 async fn connect_and_transfer(
-    node: &Rc<LinkNode>,
+    node: &Rc<LinkContext>,
     link: &Arc<Link>,
     guard: &mut ConnectionEndGuard,
 ) -> Result<(), StreamError> {
@@ -158,7 +158,7 @@ async fn connect_and_transfer(
 /// Dials `addr`. Releases the `permit` if that takes long, because an unresponsive peer must not delay dials to other
 /// peers.
 async fn dial_peer(
-    node: &LinkNode,
+    node: &LinkContext,
     addr: SocketAddr,
     permit: &mut Option<SemaphorePermit<'_>>,
 ) -> Result<Box<dyn Connection>, StreamError> {
@@ -182,7 +182,7 @@ async fn read_clock(stream: &mut FramedStream<'_>) -> Result<u64, StreamError> {
 
 /// Sends messages until the connection ends. `handshake_duration` is the time that the peer took to respond to `hello`.
 async fn transfer(
-    node: &LinkNode,
+    node: &LinkContext,
     link: &Arc<Link>,
     stream: &mut FramedStream<'_>,
     member: &Member,

@@ -23,7 +23,7 @@ use crate::messaging::local::MessagingLocal;
 use crate::messaging::main_user::MainUser;
 use crate::messaging::peer_link::buffers::{BufferedFrames, WriteBuffer};
 use crate::messaging::peer_link::connection::{FRAMES_PER_TURN, KEEPALIVE_INTERVAL, LinkEnd, MAX_SILENCES};
-use crate::messaging::peer_link::{LinkCapacity, LinkNode};
+use crate::messaging::peer_link::{LinkCapacity, LinkContext};
 use crate::runtime::{Core, now};
 
 /// The progress of a message for which no handler was found. The application may have registered a handler
@@ -219,7 +219,7 @@ impl LinkEnd for ReceivingEnd {
 }
 
 impl ReceivingEnd {
-    pub(super) fn new(node: &LinkNode, inbound: Arc<Inbound>, connection: InboundConnection) -> Self {
+    pub(super) fn new(node: &LinkContext, inbound: Arc<Inbound>, connection: InboundConnection) -> Self {
         let is_blocked_on_ack = is_blocked_on_ack(&inbound.lock());
         Self {
             core: node.core.clone(),

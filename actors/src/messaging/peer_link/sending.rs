@@ -26,7 +26,7 @@ use crate::context::streams::StreamError;
 use crate::messaging::main_user::MainUser;
 use crate::messaging::peer_link::buffers::WriteBuffer;
 use crate::messaging::peer_link::connection::{KEEPALIVE_INTERVAL, LinkEnd, MAX_SILENCES};
-use crate::messaging::peer_link::{LinkCapacity, LinkNode, connection};
+use crate::messaging::peer_link::{LinkCapacity, LinkContext, connection};
 use crate::messaging::send_queues::peer_clock::PeerClock;
 use crate::messaging::send_queues::peer_queue::Link;
 use crate::messaging::send_queues::types::SentTypes;
@@ -81,7 +81,7 @@ struct PendingPing {
 
 impl SendingEnd {
     pub(super) fn new(
-        node: &LinkNode,
+        node: &LinkContext,
         link: &Arc<Link>,
         addr: SocketAddr,
         response_count: u64,

@@ -24,7 +24,7 @@ use super::inbound::{Inbound, InboundConnection, InboundKey};
 use super::receiving::ReceivingEnd;
 use crate::context::streams::limits::{StreamPermit, StreamUse};
 use crate::context::streams::{FramedStream, StreamError};
-use crate::messaging::peer_link::{LinkNode, large_messages, lending};
+use crate::messaging::peer_link::{LinkContext, large_messages, lending};
 use crate::messaging::send_queues::types::ReceivedTypes;
 use crate::metrics::{DropReason, increment};
 use crate::public_types::{LinkEvent, Sender};
@@ -77,7 +77,7 @@ struct Admitted {
 
 /// Serves a connection that a peer has dialled.
 pub(crate) async fn serve(
-    node: &LinkNode,
+    node: &LinkContext,
     permit: &StreamPermit,
     stream: &mut FramedStream<'_>,
     remote: SocketAddr,
@@ -134,7 +134,7 @@ pub(crate) async fn serve(
 
 /// Decides whether to accept an incoming link connection. An accepted connection replaces the peer's previous one.
 async fn admit(
-    node: &LinkNode,
+    node: &LinkContext,
     hello: &Hello,
     remote: SocketAddr,
     is_encrypted: bool,

@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use crate::context::packet_streams::{PacketStream, Purpose, Remote};
 use crate::context::streams::limits::{StreamPermit, StreamUse};
 use crate::context::streams::{FramedStream, MAX_PING, StreamError};
-use crate::membership::transport::TransportNode;
+use crate::membership::transport::TransportContext;
 use crate::metrics::{DropReason, increment};
 use crate::runtime::{LogLine, log};
 
@@ -33,7 +33,7 @@ fn connect_timeout(config: &Config) -> Duration {
     (CONNECT_INTERVALS * config.suspicion_base()).max(min_timeout)
 }
 
-fn own_greeting(node: &TransportNode) -> Greeting {
+fn own_greeting(node: &TransportContext) -> Greeting {
     let view = node.core.view.borrow();
     let lacks_udp = node.local.packet_streams.borrow().lacks_udp();
     Greeting::new(view.local().id.clone(), view.local().addr, lacks_udp)
@@ -41,7 +41,7 @@ fn own_greeting(node: &TransportNode) -> Greeting {
 
 /// Connects `stream` to its address, and exchanges greetings.
 pub(super) async fn dial<'a>(
-    node: &'a Rc<TransportNode>,
+    node: &'a Rc<TransportContext>,
     stream: &PacketStream,
 ) -> Result<FramedStream<'a>, StreamError> {
     // The network reports the connection's source address through a callback. The greeting needs that address.
@@ -70,7 +70,7 @@ pub(super) async fn dial<'a>(
 /// Answers the dialler's greeting, and adds the stream to the table. Returns `None` if this node already
 /// serves too many packet streams.
 pub(super) async fn accept(
-    node: &TransportNode,
+    node: &TransportContext,
     permit: &StreamPermit,
     connection: &mut FramedStream<'_>,
     greeting: &[u8],

@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 mod handshake;
 
-use super::TransportNode;
+use super::TransportContext;
 use crate::context::actor_messages::{ClosedStream, ToDetector};
 use crate::context::packet_streams::{PacketStream, Remote};
 use crate::context::streams::limits::StreamPermit;
@@ -87,7 +87,7 @@ impl ReceivedPackets {
 }
 
 /// Dials a packet stream, and runs it until it ends.
-pub(super) async fn dial(node: Rc<TransportNode>, stream: Rc<PacketStream>) {
+pub(super) async fn dial(node: Rc<TransportContext>, stream: Rc<PacketStream>) {
     let task = StreamTask::new(&node, stream);
     match handshake::dial(&node, &task.stream).await {
         Ok(mut connection) => task.run(&mut connection).await,
@@ -105,7 +105,7 @@ pub(super) async fn dial(node: Rc<TransportNode>, stream: Rc<PacketStream>) {
 
 /// Runs a packet stream that a peer has dialled, until it ends. `greeting` is the peer's first frame.
 pub(super) async fn serve(
-    node: &Rc<TransportNode>,
+    node: &Rc<TransportContext>,
     permit: &StreamPermit,
     connection: &mut FramedStream<'_>,
     greeting: &[u8],
@@ -128,7 +128,7 @@ enum End {
 
 /// A stream's task. Dropping it removes the stream from the table, even after a panic.
 struct StreamTask<'a> {
-    node: &'a TransportNode,
+    node: &'a TransportContext,
     stream: Rc<PacketStream>,
     /// Whether the stream has carried a record since the last [`KEEPALIVE`] tick.
     has_recent_traffic: Cell<bool>,
@@ -141,7 +141,7 @@ struct StreamTask<'a> {
 }
 
 impl<'a> StreamTask<'a> {
-    fn new(node: &'a TransportNode, stream: Rc<PacketStream>) -> Self {
+    fn new(node: &'a TransportContext, stream: Rc<PacketStream>) -> Self {
         Self {
             node,
             stream,

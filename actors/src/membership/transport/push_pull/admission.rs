@@ -14,8 +14,8 @@ use tokio::task::yield_now;
 use super::READ_PER_TURN;
 use crate::context::NodeShared;
 use crate::context::actor_messages::{AdmissionOrigin, ToDelegates};
-use crate::joining::JoiningNode;
-use crate::membership::transport::TransportNode;
+use crate::joining::JoiningContext;
+use crate::membership::transport::TransportContext;
 use crate::public_types::Admit;
 use crate::runtime::now;
 
@@ -24,7 +24,7 @@ use crate::runtime::now;
 ///
 /// The peer passes the check if this node knew the peer before the restart. It also passes if this node knew
 /// any live member that the peer lists.
-pub(super) async fn is_of_former_cluster(joining: &JoiningNode, peer_state: &State) -> bool {
+pub(super) async fn is_of_former_cluster(joining: &JoiningContext, peer_state: &State) -> bool {
     let Some(former_members) = joining.members_before_restart.get() else { return false };
     if former_members.contains(peer_state.header.from.name()) {
         return true;
@@ -48,7 +48,7 @@ pub(super) async fn is_of_former_cluster(joining: &JoiningNode, peer_state: &Sta
 /// Asks the application to approve a join. If the peer is not yet a member, also asks the application to
 /// admit the peer. Returns true only if the application was asked to admit the peer and agreed.
 pub(super) async fn admit(
-    node: &TransportNode,
+    node: &TransportContext,
     peer_state: &State,
     addr: SocketAddr,
 ) -> Result<bool, Refusal> {

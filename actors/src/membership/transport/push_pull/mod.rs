@@ -42,7 +42,7 @@ use crate::context::actor_messages::{JoinFailure, PushPull, ToDelegates, ToState
 use crate::context::streams::limits::StreamPermit;
 use crate::context::streams::{FramedStream, StreamError, report_failure};
 use crate::joining::advertise::route;
-use crate::membership::transport::TransportNode;
+use crate::membership::transport::TransportContext;
 use crate::membership::transport::join_check::JoinCheck;
 use crate::membership::transport::other_keys;
 use crate::metrics::{DropReason, increment};
@@ -69,7 +69,7 @@ type Response = Result<State, Refusal>;
 ///
 /// A node that is still searching for its cluster also gets a [`JoinCheck`], which it must run.
 pub(super) async fn run(
-    node: &Rc<TransportNode>,
+    node: &Rc<TransportContext>,
     permit: StreamPermit,
     addr: SocketAddr,
     reason: PushPull,
@@ -144,14 +144,14 @@ fn is_join(reason: PushPull) -> bool {
 }
 
 /// Returns whether this node must confirm the join after the peer has replied.
-fn is_tentative(node: &TransportNode, reason: PushPull) -> bool {
+fn is_tentative(node: &TransportContext, reason: PushPull) -> bool {
     let has_admission_control = node.membership.has_admission_control;
     let may_refuse = reason == PushPull::Rejoin || (reason == PushPull::Join && has_admission_control);
     may_refuse && node.core.config.wire.has_tentative_joins()
 }
 
 /// Builds the first message that this node sends in a push/pull.
-async fn build_request(node: &TransportNode, reason: PushPull) -> Result<Request, JoinError> {
+async fn build_request(node: &TransportContext, reason: PushPull) -> Result<Request, JoinError> {
     let is_join = is_join(reason);
     let is_alone = !node.core.view.borrow().has_met_peers();
 
@@ -208,7 +208,7 @@ fn own_record_only(core: &Core, is_join: bool) -> OwnBytes {
 
 /// Performs the stream handshake, sends `request`, and returns the peer's final response.
 async fn exchange(
-    node: &TransportNode,
+    node: &TransportContext,
     stream: &mut FramedStream<'_>,
     addr: SocketAddr,
     request: Request,
@@ -237,7 +237,7 @@ async fn exchange(
 
 /// Sends a request to the dialled peer, and reads the peer's response.
 async fn send_and_receive(
-    node: &TransportNode,
+    node: &TransportContext,
     stream: &mut FramedStream<'_>,
     addr: SocketAddr,
     request: Request,
@@ -280,7 +280,7 @@ async fn read_rejection(stream: &mut FramedStream<'_>) -> Option<StreamError> {
 /// Returns the peer's state, unless the exchange has failed or has not reached another running node. A state that
 /// lists another node with this node's name is refused later, by its merge.
 fn accept_response(
-    node: &TransportNode,
+    node: &TransportContext,
     addr: SocketAddr,
     result: Result<Response, StreamError>,
 ) -> Result<State, JoinError> {
@@ -312,7 +312,7 @@ fn accept_response(
 /// Merges a peer's state into the membership table. Returns a refusal if the application rejects the peer, or if the
 /// peer fails this node's own checks. The outer error means that NodeState has not responded.
 async fn merge(
-    node: &TransportNode,
+    node: &TransportContext,
     peer_state: State,
     addr: SocketAddr,
     reason: PushPull,
@@ -349,7 +349,7 @@ async fn confirm_or_refuse(stream: &mut FramedStream<'_>, refusal: Option<&Refus
 /// Gossip about a death does not reach nodes that join later. So this function reads the dead members from
 /// the peer's full membership state. It does not merge that state.
 pub(crate) async fn fetch_unknown_dead(
-    node: &TransportNode,
+    node: &TransportContext,
     _permit: &StreamPermit,
     addr: SocketAddr,
 ) -> Result<Vec<Arc<Member>>, StreamError> {
@@ -378,7 +378,7 @@ pub(crate) async fn fetch_unknown_dead(
 
 /// Parses the state or the refusal of the peer at `addr`, yielding between batches so that a large state does not
 /// block other tasks. Also records any former instances of this node that the state lists.
-async fn parse_state(node: &TransportNode, bytes: Bytes, addr: SocketAddr) -> Result<Response, WireError> {
+async fn parse_state(node: &TransportContext, bytes: Bytes, addr: SocketAddr) -> Result<Response, WireError> {
     let local_id = node.core.view.borrow().local().id.clone();
     let mut unchecked = match State::begin_on(node.core.config.wire, bytes, addr)? {
         Ok(unchecked) => unchecked,
@@ -403,7 +403,7 @@ async fn parse_state(node: &TransportNode, bytes: Bytes, addr: SocketAddr) -> Re
 /// Member records that this node already has are normally skipped. During a join they are kept, because the
 /// application may want to see all records.
 fn check_batch(
-    node: &TransportNode,
+    node: &TransportContext,
     unchecked: Unchecked,
     local_id: &NodeId,
 ) -> Result<Result<State, Unchecked>, WireError> {
@@ -426,7 +426,7 @@ fn check_batch(
 }
 
 /// Records the earlier instances of this node that a peer still lists under this node's name.
-fn note_former_instances(node: &TransportNode, peer_state: &State, local_id: &NodeId) {
+fn note_former_instances(node: &TransportContext, peer_state: &State, local_id: &NodeId) {
     let mut former_instances = node.former_instances.borrow_mut();
     for record in peer_state.namesakes() {
         let run = record.alive.id.run();
@@ -445,7 +445,7 @@ fn sender_id(peer_state: &State, addr: SocketAddr) -> NodeId {
 
 /// Sends a request to NodeState and waits for the response.
 async fn ask_node_state<T>(
-    node: &TransportNode,
+    node: &TransportContext,
     make_request: impl FnOnce(oneshot::Sender<T>) -> ToState,
 ) -> Result<T, StreamError> {
     let (reply, response) = oneshot::channel();
@@ -460,7 +460,7 @@ async fn ask_node_state<T>(
 
 /// Asks the Delegates actor for the application's encoded shared states. Returns an empty buffer if no state
 /// is shared. Also returns an empty buffer if the actor does not reply.
-async fn export_shared_states(node: &TransportNode, is_join: bool) -> Bytes {
+async fn export_shared_states(node: &TransportContext, is_join: bool) -> Bytes {
     let shared_state_count = node.membership.shared_state_count.load(Relaxed);
     if shared_state_count == 0 {
         return Bytes::new();
@@ -472,7 +472,7 @@ async fn export_shared_states(node: &TransportNode, is_join: bool) -> Bytes {
 }
 
 /// Passes a peer's encoded shared states to the Delegates actor.
-fn merge_shared_states(node: &TransportNode, from: NodeId, is_join: bool, states: Bytes) {
+fn merge_shared_states(node: &TransportContext, from: NodeId, is_join: bool, states: Bytes) {
     if !states.is_empty() {
         node.shared.command(ToDelegates::MergeShared { from, joining: is_join, shared: states });
     }
@@ -506,7 +506,7 @@ fn dial_error(core: &Core, addr: SocketAddr, failure: StreamError) -> JoinFailur
 }
 
 /// Counts a failure on an established connection, and converts it into a join error.
-fn exchange_error(node: &TransportNode, addr: SocketAddr, failure: StreamError) -> JoinError {
+fn exchange_error(node: &TransportContext, addr: SocketAddr, failure: StreamError) -> JoinError {
     report_failure(&node.core, &failure);
     match failure {
         StreamError::OtherWire => JoinError::Refused(Refusal::Wire),
@@ -536,7 +536,7 @@ fn tls_error(addr: SocketAddr, fault: &TlsFault) -> JoinError {
 
 /// Logs that a peer has rejected this node. The peer's rejection message does not say which label or key this
 /// node used, so the log line adds that information.
-fn log_refused_by_peer(node: &TransportNode, addr: SocketAddr, refusal: &Refusal) {
+fn log_refused_by_peer(node: &TransportContext, addr: SocketAddr, refusal: &Refusal) {
     let used = describe_own_credentials(node, refusal);
 
     let is_established = node.core.is_established.load(Relaxed);
@@ -562,7 +562,7 @@ fn log_refused_by_peer(node: &TransportNode, addr: SocketAddr, refusal: &Refusal
 }
 
 /// Describes this node's label if the peer has refused that label, and otherwise its keys.
-fn describe_own_credentials(node: &TransportNode, refusal: &Refusal) -> String {
+fn describe_own_credentials(node: &TransportContext, refusal: &Refusal) -> String {
     let credentials = node.shared.credentials.read();
     if *refusal == Refusal::Label {
         return describe_label(credentials.labels.own.as_bytes());

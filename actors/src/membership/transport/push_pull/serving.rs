@@ -24,7 +24,7 @@ use super::{
 use crate::context::actor_messages::ToState;
 use crate::context::streams::{FramedStream, StreamCredentials, StreamError};
 use crate::joining::advertise::route::{self, Route};
-use crate::membership::transport::{BYTES_PER_MEMORY_PERMIT, TransportNode};
+use crate::membership::transport::{BYTES_PER_MEMORY_PERMIT, TransportContext};
 use crate::metrics::DropReason;
 use crate::runtime::{Core, LogLine, Subject, log, logs};
 use crate::security::mismatch::refused;
@@ -62,7 +62,7 @@ struct AnsweredRequest {
 /// Serves a push/pull that a peer has initiated. If the peer joined the cluster, returns its identity and
 /// the credentials of an encrypted stream.
 pub(crate) async fn serve(
-    node: &TransportNode,
+    node: &TransportContext,
     stream: &mut FramedStream<'_>,
     from: SocketAddr,
 ) -> Result<Option<Joiner>, StreamError> {
@@ -118,7 +118,7 @@ async fn read_confirmation(stream: &mut FramedStream<'_>) -> Result<Option<Refus
 /// Reads a peer's membership state from the stream and sends this node's reply. Returns `None` if this node
 /// rejected the push/pull.
 async fn answer_request(
-    node: &TransportNode,
+    node: &TransportContext,
     stream: &mut FramedStream<'_>,
     from: SocketAddr,
 ) -> Result<Option<AnsweredRequest>, StreamError> {
@@ -163,7 +163,7 @@ async fn answer_request(
 
 /// Reads a peer's state, and returns it with the peer's advertised address.
 async fn read_request(
-    node: &TransportNode,
+    node: &TransportContext,
     stream: &mut FramedStream<'_>,
     from: SocketAddr,
 ) -> Result<(State, SocketAddr), StreamError> {
@@ -188,7 +188,7 @@ async fn read_request(
 /// Sends this node's member records. They are followed by the application's states, or by the comparison that a
 /// summary asks for. `reservation` is the memory that has already been reserved for the reply.
 async fn send_state<'a>(
-    node: &'a TransportNode,
+    node: &'a TransportContext,
     stream: &mut FramedStream<'_>,
     own_state: &OwnBytes,
     peer_state: &State,
@@ -263,7 +263,7 @@ fn estimate_state_size(core: &Core) -> usize {
 ///
 /// Each join changes the membership table, so each joining node needs a separately encoded reply. Without the
 /// budget, a seed would keep hundreds of replies in memory when thousands of nodes join through it.
-async fn reserve_memory(node: &TransportNode, len: usize) -> Result<SemaphorePermit<'_>, StreamError> {
+async fn reserve_memory(node: &TransportContext, len: usize) -> Result<SemaphorePermit<'_>, StreamError> {
     let permits = memory_permits(&node.core, len);
     // Time out before the peer does.
     let max_wait = node.core.config.tcp_timeout / 2;
@@ -274,7 +274,7 @@ async fn reserve_memory(node: &TransportNode, len: usize) -> Result<SemaphorePer
 }
 
 /// Like [`reserve_memory`], but fails instead of waiting.
-fn try_reserve_memory(node: &TransportNode, len: usize) -> Result<SemaphorePermit<'_>, StreamError> {
+fn try_reserve_memory(node: &TransportContext, len: usize) -> Result<SemaphorePermit<'_>, StreamError> {
     let permits = memory_permits(&node.core, len);
     node.state_reply_memory.try_acquire_many(permits).map_err(|_| out_of_memory(&node.core))
 }

@@ -26,7 +26,7 @@ use super::*;
 use crate::context::actor_messages::{Backlog, ToDelegates};
 use crate::context::{NodeLocal, NodeShared};
 use crate::messaging::answers::{Answer, AnswerSink, HandlerResult};
-use crate::messaging::context::MessagingNode;
+use crate::messaging::context::MessagingContext;
 use crate::messaging::local::MessagingLocal;
 use crate::network::{Network, SystemNetwork};
 use crate::public_types::Sender;
@@ -66,7 +66,7 @@ pub(crate) async fn node() -> MessagingLocal {
     let endpoint = SystemNetwork.bind(([127, 0, 0, 1], 0).into()).await.unwrap();
     let local = Rc::new(NodeLocal::new(shared.clone(), codec, endpoint, rng));
     local.supervisor.set(Supervisor::start(RestartPolicy::default(), |_| {})).unwrap();
-    MessagingLocal::new(local, Arc::new(MessagingNode::new(shared)))
+    MessagingLocal::new(local, Arc::new(MessagingContext::new(shared)))
 }
 
 /// Records the answers of handlers.
