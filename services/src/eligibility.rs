@@ -19,8 +19,8 @@ use tokio::sync::watch;
 use crate::registry::entry::{Ended, Entry, INELIGIBLE, Record, Role};
 use crate::registry::error::ServicesError;
 use crate::registry::extension::Extension;
-use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
+use crate::registry::shared::Registry;
 use crate::registry::state::State;
 
 /// The label of a mark, for each reason why a node can be ineligible.
@@ -111,21 +111,21 @@ impl Extension for NodeEligibility {
 ///
 /// The node's eligibility disregards the readiness checks that pass only once the replica gets work. If such a
 /// check can also fail for a reason that work does not fix, the check needs a hold.
-pub(crate) fn add_hold(inner: &Inner, hold: &Arc<StartupHold>) {
-    let extension = inner.extensions.get::<NodeEligibility>();
+pub(crate) fn add_hold(registry: &Registry, hold: &Arc<StartupHold>) {
+    let extension = registry.extensions.get::<NodeEligibility>();
     let mut holds = lock(&extension.holds);
     holds.retain(|hold| hold.strong_count() > 0);
     holds.push(Arc::downgrade(hold));
 }
 
-pub(crate) fn is_eligible(inner: &Inner) -> bool {
-    let extension = inner.extensions.get::<NodeEligibility>();
-    inner.node.upgrade().is_some_and(|node| extension.current(&node) == Eligibility::Eligible)
+pub(crate) fn is_eligible(registry: &Registry) -> bool {
+    let extension = registry.extensions.get::<NodeEligibility>();
+    registry.node.upgrade().is_some_and(|node| extension.current(&node) == Eligibility::Eligible)
 }
 
 /// Returns a receiver that signals when [`standing`] may have changed.
-pub(crate) fn changes(inner: &Inner) -> watch::Receiver<()> {
-    inner.extensions.get::<NodeEligibility>().recheck.subscribe()
+pub(crate) fn changes(registry: &Registry) -> watch::Receiver<()> {
+    registry.extensions.get::<NodeEligibility>().recheck.subscribe()
 }
 
 /// Returns the eligibility that a node has published. While the node replaces its mark, the worse mark counts.
@@ -140,7 +140,7 @@ pub(crate) fn ineligible_nodes(state: &State) -> impl Iterator<Item = &NodeId> {
 }
 
 fn marks(state: &State) -> impl Iterator<Item = &Arc<Entry>> {
-    state.registry.of_name(INELIGIBLE).filter(|entry| entry.kind() == INELIGIBLE)
+    state.table.of_name(INELIGIBLE).filter(|entry| entry.kind() == INELIGIBLE)
 }
 
 /// Returns the eligibility that a mark's label stands for. An unknown label counts as `Starting`.
@@ -157,14 +157,17 @@ fn label_of(eligibility: Eligibility) -> Option<&'static str> {
 
 /// Updates this node's mark, and compares this replica with its `competitors`, which must not include this node.
 /// The caller must not hold the registry's lock.
-pub(crate) fn standing(inner: &Arc<Inner>, competitors: impl FnOnce(&State) -> Vec<NodeId>) -> Standing {
-    let local = update_mark(inner);
+pub(crate) fn standing(
+    registry: &Arc<Registry>,
+    competitors: impl FnOnce(&State) -> Vec<NodeId>,
+) -> Standing {
+    let local = update_mark(registry);
     if local == Eligibility::Eligible {
         return Standing::Eligible;
     }
 
     // A lower `Eligibility` is better.
-    let state = inner.read();
+    let state = registry.read();
     let best_competitor = competitors(&state).iter().map(|node| of(&state, node)).min();
     match best_competitor {
         Some(best) if best < local => Standing::Outranked,
@@ -174,19 +177,19 @@ pub(crate) fn standing(inner: &Arc<Inner>, competitors: impl FnOnce(&State) -> V
 }
 
 /// Waits until one of the `competitors` is better than this replica. The future needs no timer.
-pub(crate) async fn outranked(inner: &Arc<Inner>, competitors: impl Fn(&State) -> Vec<NodeId>) {
-    let mut changes = changes(inner);
-    while standing(inner, &competitors) != Standing::Outranked {
+pub(crate) async fn outranked(registry: &Arc<Registry>, competitors: impl Fn(&State) -> Vec<NodeId>) {
+    let mut changes = changes(registry);
+    while standing(registry, &competitors) != Standing::Outranked {
         let _ = changes.changed().await;
     }
 }
 
 /// Publishes this node's current eligibility. Returns the published value even if it is outdated, because all
 /// nodes must compare the same values.
-fn update_mark(inner: &Arc<Inner>) -> Eligibility {
-    let extension = inner.extensions.get::<NodeEligibility>();
+fn update_mark(registry: &Arc<Registry>) -> Eligibility {
+    let extension = registry.extensions.get::<NodeEligibility>();
     let mut mark = lock(&extension.mark);
-    let Some(cluster) = inner.node.upgrade() else { return mark.eligibility };
+    let Some(cluster) = registry.node.upgrade() else { return mark.eligibility };
     let eligibility = extension.current(&cluster);
     if eligibility == mark.eligibility {
         return eligibility;
@@ -196,7 +199,7 @@ fn update_mark(inner: &Arc<Inner>) -> Eligibility {
     let node = view.local().name();
     let reason = label_of(eligibility);
     let published = match reason {
-        Some(reason) => publish_mark(inner, reason).map(Some),
+        Some(reason) => publish_mark(registry, reason).map(Some),
         None => Ok(None),
     };
     let number = match published {
@@ -213,7 +216,7 @@ fn update_mark(inner: &Arc<Inner>) -> Eligibility {
     // The old mark ends last, so that the node never looks eligible in between.
     let old_mark = std::mem::replace(&mut *mark, Mark { eligibility, number });
     if let Some(old_number) = old_mark.number {
-        inner.end(old_number, Ended::Stopped);
+        registry.end(old_number, Ended::Stopped);
     }
     extension.recheck.send_replace(());
 
@@ -226,7 +229,7 @@ fn update_mark(inner: &Arc<Inner>) -> Eligibility {
 }
 
 /// Adds a mark to the registry, and returns its registration number.
-fn publish_mark(inner: &Arc<Inner>, reason: &str) -> Result<u64, ServicesError> {
+fn publish_mark(registry: &Arc<Registry>, reason: &str) -> Result<u64, ServicesError> {
     let record = Record {
         name: INELIGIBLE.into(),
         kind: INELIGIBLE.into(),
@@ -235,7 +238,7 @@ fn publish_mark(inner: &Arc<Inner>, reason: &str) -> Result<u64, ServicesError> 
     };
     // A mark has no actor that could stop, and no message handler.
     let is_connected = Arc::new(|| true);
-    let registration = Registration::register_shared(inner, record, is_connected, None, |_, _| Ok(None))?;
+    let registration = Registration::register_shared(registry, record, is_connected, None, |_, _| Ok(None))?;
     let number = registration.number();
 
     // The registry must not own a registration, which would keep the registry alive.

@@ -10,11 +10,11 @@ use actix_memberlist::{Cluster, PeerMessage, Stopped};
 use crate::registry::availability;
 use crate::registry::entry::{Entry, Pattern, Record, Role};
 use crate::registry::error::{NotFound, ServicesError};
-use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
 use crate::registry::relay;
 use crate::registry::replica::SLICE;
 use crate::registry::service::{Choice, Service};
+use crate::registry::shared::Registry;
 use crate::registry::state::{IsConnected, ServeClaim};
 use crate::registry::watch::{Next, ServiceEvent, Watch, WatchQueue};
 
@@ -27,14 +27,14 @@ use crate::registry::watch::{Next, ServiceEvent, Watch, WatchQueue};
 /// and does not keep the node running.
 #[derive(Clone)]
 pub struct Services {
-    pub(crate) inner: Arc<Inner>,
+    pub(crate) registry: Arc<Registry>,
     /// Whether claims made through this handle require this node to reach a quorum of the members.
     pub(crate) needs_majority: bool,
 }
 
 impl fmt::Debug for Services {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Services").field(&self.inner.read().id).finish()
+        f.debug_tuple("Services").field(&self.registry.read().id).finish()
     }
 }
 
@@ -65,11 +65,11 @@ impl Services {
         name: &str,
         actor: impl Into<Recipient<M>>,
     ) -> Result<Registration, ServicesError> {
-        let ActorHooks { is_connected, serve } = ActorHooks::new(&self.inner, name, actor.into())?;
-        availability::start_publishing(&self.inner);
+        let ActorHooks { is_connected, serve } = ActorHooks::new(&self.registry, name, actor.into())?;
+        availability::start_publishing(&self.registry);
 
         let record = Record { name: name.into(), kind: M::KIND.into(), label: None, role: Role::Actor };
-        Registration::register_shared(&self.inner, record, is_connected, None, |node, number| {
+        Registration::register_shared(&self.registry, record, is_connected, None, |node, number| {
             serve(node, number)
         })
     }
@@ -80,7 +80,7 @@ impl Services {
     /// startup. It also stops being ready for a short time when a node that was alone discovers its first
     /// peers.
     pub fn is_ready(&self) -> bool {
-        *self.inner.is_complete.borrow()
+        *self.registry.is_complete.borrow()
     }
 
     /// Waits until the registry is [ready](Services::is_ready).
@@ -88,9 +88,9 @@ impl Services {
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.
     pub async fn ready(&self) -> Result<(), Stopped> {
-        let mut is_complete = self.inner.is_complete.subscribe();
+        let mut is_complete = self.registry.is_complete.subscribe();
         let _ = is_complete.wait_for(|is_complete| *is_complete).await;
-        if self.inner.read().is_closed { Err(Stopped) } else { Ok(()) }
+        if self.registry.read().is_closed { Err(Stopped) } else { Ok(()) }
     }
 
     /// Finds an actor that is registered under `name` and handles messages of type `M`.
@@ -115,13 +115,13 @@ impl Services {
     /// # Errors
     /// Returns [`NotFound`] if no actor matches.
     pub fn find_by<M: PeerMessage>(&self, name: &str, choice: Choice) -> Result<Service<M>, NotFound> {
-        Service::find(&self.inner, name, choice)
+        Service::find(&self.registry, name, choice)
     }
 
     /// Returns all actors that are registered under `name` and handle messages of type `M`.
     pub fn all<M: PeerMessage>(&self, name: &str) -> Vec<Service<M>> {
-        let state = self.inner.read();
-        state.actors(name, M::KIND).map(|entry| Service::new(&self.inner, entry)).collect()
+        let state = self.registry.read();
+        state.actors(name, M::KIND).map(|entry| Service::new(&self.registry, entry)).collect()
     }
 
     /// Returns a handle to the actor of `entry`, which usually comes from [`watch`](Services::watch).
@@ -129,7 +129,7 @@ impl Services {
     /// # Errors
     /// Returns [`NotFound`] if the entry handles another message type, or belongs to a topic's subscriber.
     pub fn service<M: PeerMessage>(&self, entry: &Arc<Entry>) -> Result<Service<M>, NotFound> {
-        Service::of_entry(&self.inner, entry)
+        Service::of_entry(&self.registry, entry)
     }
 
     /// Returns an actix [`Recipient`] that forwards messages to the actors registered under `name`, in
@@ -150,7 +150,7 @@ impl Services {
         M: PeerMessage + Unpin,
         M::Result: Send,
     {
-        relay::recipient(&self.inner, name, timeout)
+        relay::recipient(&self.registry, name, timeout)
     }
 
     /// Returns all actors whose name matches `pattern`, including topic subscribers.
@@ -161,7 +161,7 @@ impl Services {
     /// Returns [`ServicesError::Text`] if the pattern is invalid.
     pub fn list(&self, pattern: &str) -> Result<Vec<Arc<Entry>>, ServicesError> {
         let pattern = parse_pattern(pattern)?;
-        Ok(self.inner.read().matching(&pattern))
+        Ok(self.registry.read().matching(&pattern))
     }
 
     /// Sends `watcher` a snapshot of the actors whose name matches `pattern`, followed by every change. Topic
@@ -186,23 +186,23 @@ impl Services {
             return Err(ServicesError::ActorStopped);
         }
 
-        let (watch, queue) = self.inner.write().watchers.add(pattern.clone());
-        let node = self.inner.node.upgrade().ok_or(Stopped)?;
-        let inner = Arc::downgrade(&self.inner);
-        node.spawn(deliver_events(inner, pattern, queue, watcher))?;
+        let (watch, queue) = self.registry.write().watchers.add(pattern.clone());
+        let node = self.registry.node.upgrade().ok_or(Stopped)?;
+        let registry = Arc::downgrade(&self.registry);
+        node.spawn(deliver_events(registry, pattern, queue, watcher))?;
         Ok(watch)
     }
 
     /// Returns the number of registry entries known to this node, and their total size in bytes.
     pub fn size(&self) -> (usize, usize) {
-        let state = self.inner.read();
-        (state.registry.len(), state.registry.bytes())
+        let state = self.registry.read();
+        (state.table.len(), state.table.bytes())
     }
 }
 
 /// Delivers events to a watcher sequentially.
 async fn deliver_events(
-    inner: Weak<Inner>,
+    registry: Weak<Registry>,
     pattern: Pattern,
     queue: Arc<WatchQueue>,
     watcher: Recipient<ServiceEvent>,
@@ -212,8 +212,8 @@ async fn deliver_events(
             Next::Event(event) => event,
             Next::End => break,
             Next::Snapshot => {
-                let Some(inner) = inner.upgrade() else { return };
-                let entries = collect_snapshot(&inner, &pattern, &queue).await;
+                let Some(registry) = registry.upgrade() else { return };
+                let entries = collect_snapshot(&registry, &pattern, &queue).await;
                 ServiceEvent::Snapshot(entries)
             }
         };
@@ -225,17 +225,17 @@ async fn deliver_events(
         }
     }
 
-    if let Some(inner) = inner.upgrade() {
-        inner.write().watchers.remove(&pattern, &queue);
+    if let Some(registry) = registry.upgrade() {
+        registry.write().watchers.remove(&pattern, &queue);
     }
 }
 
 /// Collects the matching actors in slices, and lets other tasks run between the slices. Meanwhile, `queue`
 /// receives the changes to the actors that were already collected.
-async fn collect_snapshot(inner: &Inner, pattern: &Pattern, queue: &WatchQueue) -> Vec<Arc<Entry>> {
+async fn collect_snapshot(registry: &Registry, pattern: &Pattern, queue: &WatchQueue) -> Vec<Arc<Entry>> {
     let mut snapshot = Vec::new();
     loop {
-        let is_complete = collect_slice(inner, pattern, queue, &mut snapshot);
+        let is_complete = collect_slice(registry, pattern, queue, &mut snapshot);
         if is_complete {
             return snapshot;
         }
@@ -245,20 +245,20 @@ async fn collect_snapshot(inner: &Inner, pattern: &Pattern, queue: &WatchQueue) 
 
 /// Adds the next slice of matching actors to `snapshot`. Returns whether the snapshot is now complete.
 fn collect_slice(
-    inner: &Inner,
+    registry: &Registry,
     pattern: &Pattern,
     queue: &WatchQueue,
     snapshot: &mut Vec<Arc<Entry>>,
 ) -> bool {
     // No event is added to the queue while this lock is held.
-    let state = inner.read();
+    let state = registry.read();
     let resume_after = queue.snapshot_cursor();
     // Without a cursor, the snapshot begins, or must begin again.
     if resume_after.is_none() {
         snapshot.clear();
     }
 
-    let slice: Vec<_> = state.registry.matching(pattern, resume_after.as_ref()).take(SLICE).collect();
+    let slice: Vec<_> = state.table.matching(pattern, resume_after.as_ref()).take(SLICE).collect();
     // Hubs are the library's own entries, which watchers do not see.
     let actors = slice.iter().copied().filter(|entry| entry.record.role != Role::Hub);
     snapshot.extend(actors.cloned());
@@ -279,11 +279,11 @@ pub(crate) struct ActorHooks {
 
 impl ActorHooks {
     pub(crate) fn new<M: PeerMessage>(
-        inner: &Inner,
+        registry: &Registry,
         name: &str,
         actor: Recipient<M>,
     ) -> Result<Self, ServicesError> {
-        inner.check_type::<M>()?;
+        registry.check_type::<M>()?;
 
         let name: Arc<str> = name.into();
         let handler = actor.clone();

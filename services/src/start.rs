@@ -10,7 +10,7 @@ use crate::keyed::Answers;
 use crate::rate_limit::NodeLimiters;
 use crate::registry::exchange;
 use crate::registry::extension::Extensions;
-use crate::registry::inner::Inner;
+use crate::registry::shared::Registry;
 use crate::scheduler::JobControls;
 use crate::services::Services;
 use crate::singleton::node_jobs::NodeSingletons;
@@ -25,7 +25,7 @@ static RUNNING: Mutex<Vec<RunningRegistry>> = Mutex::new(Vec::new());
 
 struct RunningRegistry {
     node: WeakCluster,
-    inner: Weak<Inner>,
+    registry: Weak<Registry>,
 }
 
 impl Services {
@@ -52,30 +52,30 @@ impl Services {
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.
     pub async fn start_with(node: &Cluster, max_bytes: usize) -> Result<Self, Stopped> {
-        let inner = find_or_start(node, max_bytes)?;
+        let registry = find_or_start(node, max_bytes)?;
 
-        let mut has_started_up = inner.has_started_up.subscribe();
+        let mut has_started_up = registry.has_started_up.subscribe();
         let _ = has_started_up.wait_for(|has_started_up| *has_started_up).await;
         if !node.is_running() {
             return Err(Stopped);
         }
-        Ok(Self { inner, needs_majority: false })
+        Ok(Self { registry, needs_majority: false })
     }
 
     /// Returns the node's services if the application has started them.
     pub(crate) fn running(node: &Cluster) -> Option<Self> {
-        let inner = find(&lock(&RUNNING), &node.downgrade())?;
-        Some(Self { inner, needs_majority: false })
+        let registry = find(&lock(&RUNNING), &node.downgrade())?;
+        Some(Self { registry, needs_majority: false })
     }
 }
 
 /// Returns the registry of a node, starting it if necessary.
-fn find_or_start(node: &Cluster, max_bytes: usize) -> Result<Arc<Inner>, Stopped> {
+fn find_or_start(node: &Cluster, max_bytes: usize) -> Result<Arc<Registry>, Stopped> {
     let weak_node = node.downgrade();
     let mut running = lock(&RUNNING);
-    running.retain(|registry| registry.inner.strong_count() > 0);
-    if let Some(inner) = find(&running, &weak_node) {
-        return Ok(inner);
+    running.retain(|entry| entry.registry.strong_count() > 0);
+    if let Some(registry) = find(&running, &weak_node) {
+        return Ok(registry);
     }
 
     let extensions = Extensions {
@@ -89,14 +89,14 @@ fn find_or_start(node: &Cluster, max_bytes: usize) -> Result<Arc<Inner>, Stopped
             Box::new(NodeEligibility::default()),
         ]),
     };
-    let inner = Arc::new(Inner::new(node, max_bytes, extensions));
-    exchange::start(&inner)?;
-    topic::start(&inner, node)?;
+    let registry = Arc::new(Registry::new(node, max_bytes, extensions));
+    exchange::start(&registry)?;
+    topic::start(&registry, node)?;
 
-    running.push(RunningRegistry { node: weak_node, inner: Arc::downgrade(&inner) });
-    Ok(inner)
+    running.push(RunningRegistry { node: weak_node, registry: Arc::downgrade(&registry) });
+    Ok(registry)
 }
 
-fn find(running: &[RunningRegistry], node: &WeakCluster) -> Option<Arc<Inner>> {
-    running.iter().filter(|registry| registry.node == *node).find_map(|registry| registry.inner.upgrade())
+fn find(running: &[RunningRegistry], node: &WeakCluster) -> Option<Arc<Registry>> {
+    running.iter().filter(|entry| entry.node == *node).find_map(|entry| entry.registry.upgrade())
 }

@@ -20,7 +20,7 @@ use super::routing::payload::Payload;
 use super::routing::redirects::Route;
 use crate::eligibility::{StartupHold, add_hold, is_eligible};
 use crate::placement::hashing::slot_of;
-use crate::registry::inner::Inner;
+use crate::registry::shared::Registry;
 use crate::services::Services;
 
 /// The maximum number of peers that a failing readiness check names.
@@ -65,13 +65,13 @@ impl Services {
     /// The handle does not need access to the lease store, even if the hosts use
     /// fenced placement.
     pub fn keys(&self, name: &str) -> Keyed {
-        Keyed::new(&self.inner, name.into(), None)
+        Keyed::new(&self.registry, name.into(), None)
     }
 }
 
 impl Keyed {
-    pub(crate) fn new(inner: &Arc<Inner>, name: Arc<str>, host: Option<HostHandle>) -> Self {
-        Self { route: Arc::new(Route::new(inner, name)), host }
+    pub(crate) fn new(registry: &Arc<Registry>, name: Arc<str>, host: Option<HostHandle>) -> Self {
+        Self { route: Arc::new(Route::new(registry, name)), host }
     }
 
     /// Returns the address of the actor for `key`, which may be any string of at most [`MAX_KEY`] bytes.
@@ -125,7 +125,7 @@ impl From<&Keyed> for ReadinessCheck {
         let held_host = host.clone();
         let is_held: Arc<StartupHold> =
             Arc::new(move || held_host.stats().cannot_read_states || !held_host.blocked_peers().is_empty());
-        add_hold(&route.inner, &is_held);
+        add_hold(&route.registry, &is_held);
 
         let blocked_host = host.clone();
         let obstacle = move || {
@@ -137,7 +137,7 @@ impl From<&Keyed> for ReadinessCheck {
         let check = Self::new(description, move || {
             let stats = host.stats();
             // The statistics may date from before the replica became eligible.
-            let awaits_share = stats.is_standing_by && is_eligible(&route.inner);
+            let awaits_share = stats.is_standing_by && is_eligible(&route.registry);
             stats.is_ready && !awaits_share && !is_held()
         });
         needing_work(with_obstacle(check, obstacle))

@@ -60,7 +60,7 @@ impl Hosting {
 
     /// Returns the registry entries of the hosts of `name` that have this type.
     fn entries<'s>(self, state: &'s State, name: &str) -> impl Iterator<Item = &'s Arc<Entry>> {
-        let entries = state.registry.of_name(name);
+        let entries = state.table.of_name(name);
         entries.filter(move |entry| entry.kind() == HOST && entry.label() == self.label())
     }
 
@@ -126,7 +126,7 @@ impl Hosts {
         all.sort();
 
         let mut offers: Vec<_> = state
-            .registry
+            .table
             .of_name(name)
             .filter(|entry| entry.kind() == OFFER)
             .filter_map(|entry| parse_offer(entry))

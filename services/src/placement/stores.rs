@@ -72,7 +72,7 @@ pub(crate) struct ListedStore {
 impl ListedStore {
     /// Returns the stores of `name`, sorted by their IDs.
     pub(super) fn read_all(state: &State, name: &str) -> Vec<Self> {
-        let entries = || state.registry.of_name(name).filter(|entry| entry.kind() == HOST);
+        let entries = || state.table.of_name(name).filter(|entry| entry.kind() == HOST);
         let closing_nodes: Vec<_> =
             entries().filter(|entry| entry.label() == CLOSING_STORE).map(|entry| &entry.node).collect();
 

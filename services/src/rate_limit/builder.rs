@@ -191,11 +191,11 @@ impl RateLimiterBuilder {
     pub fn start(self) -> Result<RateLimiter, RateLimiterError> {
         let settings = self.settings().map_err(RateLimiterError::Invalid)?;
         check_name(&self.name).map_err(|why| ServicesError::text(&self.name, why))?;
-        let inner = &self.services.inner;
-        let node = inner.node.upgrade().filter(Cluster::is_running).ok_or(Stopped)?;
+        let registry = &self.services.registry;
+        let node = registry.node.upgrade().filter(Cluster::is_running).ok_or(Stopped)?;
 
         // The lock is held until the limiter is listed, so that two threads cannot start the same name.
-        let mut limiters = lock(&inner.extensions.get::<NodeLimiters>().upkeeps);
+        let mut limiters = lock(&registry.extensions.get::<NodeLimiters>().upkeeps);
         limiters.retain(|other| other.upgrade().is_some_and(|other| !other.is_stopped()));
         if limiters.iter().filter_map(Weak::upgrade).any(|other| other.state.name == self.name) {
             return Err(RateLimiterError::AlreadyStarted(self.name.to_string()));
@@ -203,7 +203,7 @@ impl RateLimiterBuilder {
 
         let state = Arc::new(State::new(self.name.clone(), settings));
         let handlers = serve(&node, &state)?;
-        let upkeep = Arc::new(Upkeep::new(state.clone(), inner, &node));
+        let upkeep = Arc::new(Upkeep::new(state.clone(), registry, &node));
         limiters.push(Arc::downgrade(&upkeep));
         drop(limiters);
 

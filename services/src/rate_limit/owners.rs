@@ -27,7 +27,7 @@ pub(super) fn offer(name: &Arc<str>) -> Record {
 }
 
 fn offers<'s>(state: &'s State, name: &str) -> impl Iterator<Item = &'s Arc<Entry>> {
-    state.registry.of_name(name).filter(|entry| entry.kind() == HOST && entry.label() == LABEL)
+    state.table.of_name(name).filter(|entry| entry.kind() == HOST && entry.label() == LABEL)
 }
 
 /// Returns the registration number of this node's offer.

@@ -63,16 +63,16 @@ impl RateLimiter {
     /// it reaches, and it is safe to repeat.
     #[doc(alias = "clear", alias = "unlock")]
     pub async fn reset(&self, key: &str) -> Result<(), ResetError> {
-        let inner = self.0.upkeep.inner.upgrade().ok_or(ResetError::Stopped)?;
-        let node = inner.node.upgrade().filter(Cluster::is_running).ok_or(ResetError::Stopped)?;
+        let registry = self.0.upkeep.registry.upgrade().ok_or(ResetError::Stopped)?;
+        let node = registry.node.upgrade().filter(Cluster::is_running).ok_or(ResetError::Stopped)?;
         let reset = Reset { slot: slot_of(key), key: key_id(key) };
         self.0.state.reset(reset);
 
         // An ineligible replica, such as a drained one, owns no keys, but can still receive requests.
         let (hosts, ineligible) = {
-            let registry = inner.read();
-            let ineligible: SortedSet<_> = eligibility::ineligible_nodes(&registry).cloned().collect();
-            (owners::hosts(&registry, self.name()), ineligible)
+            let state = registry.read();
+            let ineligible: SortedSet<_> = eligibility::ineligible_nodes(&state).cloned().collect();
+            (owners::hosts(&state, self.name()), ineligible)
         };
         let mut replicas = ineligible;
         replicas.extend(hosts.iter().cloned());

@@ -26,8 +26,8 @@ use crate::eligibility::{self, Standing};
 use crate::registry::entry::Ended;
 use crate::registry::error::ServicesError;
 use crate::registry::extension::Extension;
-use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
+use crate::registry::shared::Registry;
 use crate::singleton::node_jobs::NodeSingletons;
 
 mod links;
@@ -82,7 +82,7 @@ pub(super) enum Ownership {
 
 pub(super) struct Upkeep {
     pub(super) state: Arc<State>,
-    pub(super) inner: Weak<Inner>,
+    pub(super) registry: Weak<Registry>,
     /// Whether the offer has been withdrawn for good, after the limiter was dropped. The lock is held while the hosts
     /// are updated, so that this replica never has two offers.
     has_ended: Mutex<bool>,
@@ -97,11 +97,11 @@ pub(super) struct Upkeep {
 }
 
 impl Upkeep {
-    pub(super) fn new(state: Arc<State>, inner: &Arc<Inner>, node: &Cluster) -> Self {
+    pub(super) fn new(state: Arc<State>, registry: &Arc<Registry>, node: &Cluster) -> Self {
         Self {
             metrics: rate_limit_metrics(node, &state.name),
             state,
-            inner: Arc::downgrade(inner),
+            registry: Arc::downgrade(registry),
             has_ended: Mutex::new(false),
             is_stopped: AtomicBool::new(false),
             owners_changed: Notify::new(),
@@ -111,7 +111,7 @@ impl Upkeep {
     }
 
     pub(super) fn node(&self) -> Option<Cluster> {
-        self.inner.upgrade()?.node.upgrade()
+        self.registry.upgrade()?.node.upgrade()
     }
 
     pub(super) fn is_stopped(&self) -> bool {
@@ -127,10 +127,10 @@ impl Upkeep {
 
     /// Runs until the limiter is dropped.
     pub(super) async fn run(&self) {
-        let Some(inner) = self.inner.upgrade() else { return };
-        let mut host_changes = inner.write().host_changes(&self.state.name);
-        let mut standing_changes = eligibility::changes(&inner);
-        drop(inner);
+        let Some(registry) = self.registry.upgrade() else { return };
+        let mut host_changes = registry.write().host_changes(&self.state.name);
+        let mut standing_changes = eligibility::changes(&registry);
+        drop(registry);
 
         let follow = async {
             loop {
@@ -173,52 +173,52 @@ impl Upkeep {
 
     /// Offers or withdraws this replica as an owner, and updates the owners of the slots.
     pub(super) fn follow_hosts(&self) -> Result<Ownership, ServicesError> {
-        let Some(inner) = self.inner.upgrade() else { return Ok(Ownership::Unsettled) };
+        let Some(registry) = self.registry.upgrade() else { return Ok(Ownership::Unsettled) };
         let Some(node) = self.node().filter(Cluster::is_running) else { return Ok(Ownership::Unsettled) };
         let mut has_ended = lock(&self.has_ended);
 
         let is_stopped = self.is_stopped();
-        let is_closing = is_stopped || NodeSingletons::of(&inner).is_leaving(&node);
+        let is_closing = is_stopped || NodeSingletons::of(&registry).is_leaving(&node);
         self.state.is_closing.store(is_closing, Relaxed);
 
-        let should_offer = !is_closing && !self.is_outranked(&inner, &node);
+        let should_offer = !is_closing && !self.is_outranked(&registry, &node);
         // Once `has_ended` is set, any offer belongs to a new limiter of the same name, and must not be withdrawn.
-        let own_offer = if *has_ended { None } else { owners::own_offer(&inner.read(), &self.state.name) };
+        let own_offer = if *has_ended { None } else { owners::own_offer(&registry.read(), &self.state.name) };
         *has_ended = is_stopped;
-        let offer_result = self.update_offer(&inner, own_offer, should_offer);
+        let offer_result = self.update_offer(&registry, own_offer, should_offer);
 
         // The other hosts matter even if the offer has failed.
-        let has_all_hosts = self.update_owners(&inner, &node);
+        let has_all_hosts = self.update_owners(&registry, &node);
         offer_result?;
         Ok(if should_offer && has_all_hosts { Ownership::Settled } else { Ownership::Unsettled })
     }
 
     /// Returns `true` if another host is more eligible than this replica.
-    fn is_outranked(&self, inner: &Arc<Inner>, node: &Cluster) -> bool {
-        let competitors = |registry: &_| {
-            let mut hosts = owners::hosts(registry, &self.state.name);
+    fn is_outranked(&self, registry: &Arc<Registry>, node: &Cluster) -> bool {
+        let competitors = |state: &_| {
+            let mut hosts = owners::hosts(state, &self.state.name);
             hosts.retain(|host| *host != node.view().local().id);
             hosts
         };
-        eligibility::standing(inner, competitors) == Standing::Outranked
+        eligibility::standing(registry, competitors) == Standing::Outranked
     }
 
     /// Adds or ends this replica's offer. `own_offer` is the registration number of its current offer.
     fn update_offer(
         &self,
-        inner: &Arc<Inner>,
+        registry: &Arc<Registry>,
         own_offer: Option<u64>,
         should_offer: bool,
     ) -> Result<(), ServicesError> {
         match own_offer {
-            Some(number) if !should_offer => inner.end(number, Ended::Stopped),
+            Some(number) if !should_offer => registry.end(number, Ended::Stopped),
             None if should_offer => {
                 let offer = owners::offer(&self.state.name);
                 // An offer has no actor that could stop, and no handler of its own.
                 let is_connected = Arc::new(|| true);
                 let on_end = None;
                 let registration =
-                    Registration::register_shared(inner, offer, is_connected, on_end, |_, _| Ok(None))?;
+                    Registration::register_shared(registry, offer, is_connected, on_end, |_, _| Ok(None))?;
                 // The registry must not own a registration, which would keep the registry alive.
                 registration.detach();
             }
@@ -228,8 +228,8 @@ impl Upkeep {
     }
 
     /// Assigns the slots to the hosts that this node can reach. Returns `true` if it can reach all hosts.
-    fn update_owners(&self, inner: &Inner, node: &Cluster) -> bool {
-        let host_ids = owners::hosts(&inner.read(), &self.state.name);
+    fn update_owners(&self, registry: &Registry, node: &Cluster) -> bool {
+        let host_ids = owners::hosts(&registry.read(), &self.state.name);
         let offers = host_ids.len();
         let hosts = Owners::reachable(node, &self.state.name, host_ids);
         let has_all_hosts = hosts.len() == offers;

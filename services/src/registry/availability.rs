@@ -17,8 +17,8 @@ use actix_memberlist::{Cluster, NodeId};
 
 use super::entry::{Ended, Entry, INELIGIBLE, Record, Role};
 use super::error::ServicesError;
-use super::inner::Inner;
 use super::registration::Registration;
+use super::shared::Registry;
 use super::state::State;
 
 pub(crate) const MARK_NAME: &str = "memberlist-stopping";
@@ -42,10 +42,10 @@ impl Availability {
         if mark.label() == INELIGIBLE_LABEL { Self::Ineligible } else { Self::Stopping }
     }
 
-    fn of_local_node(inner: &Inner, node: &Cluster) -> Self {
+    fn of_local_node(registry: &Registry, node: &Cluster) -> Self {
         if is_stopping(node) {
             Self::Stopping
-        } else if inner.extensions.iter().all(|extension| extension.is_eligible(node)) {
+        } else if registry.extensions.iter().all(|extension| extension.is_eligible(node)) {
             Self::Eligible
         } else {
             Self::Ineligible
@@ -59,35 +59,35 @@ pub(super) fn marked_nodes(state: &State) -> SortedMap<&NodeId, Availability> {
 }
 
 fn marks(state: &State) -> impl Iterator<Item = &Arc<Entry>> {
-    state.registry.of_name(MARK_NAME).filter(|mark| mark.kind() == INELIGIBLE)
+    state.table.of_name(MARK_NAME).filter(|mark| mark.kind() == INELIGIBLE)
 }
 
 /// Publishes the mark as soon as the node's phase changes.
-pub(super) async fn watch(inner: Arc<Inner>) {
+pub(super) async fn watch(registry: Arc<Registry>) {
     loop {
-        let Some(changed) = inner.node.upgrade().map(|node| phase_changed(&node)) else { return };
-        update_mark(&inner);
+        let Some(changed) = registry.node.upgrade().map(|node| phase_changed(&node)) else { return };
+        update_mark(&registry);
         changed.await;
     }
 }
 
 /// Makes this node publish its availability from now on. Must be called before an actor is registered, so that no
 /// peer sees that actor without the mark.
-pub(crate) fn start_publishing(inner: &Arc<Inner>) {
-    if !inner.has_registered_actor.swap(true, Relaxed) {
-        update_mark(inner);
+pub(crate) fn start_publishing(registry: &Arc<Registry>) {
+    if !registry.has_registered_actor.swap(true, Relaxed) {
+        update_mark(registry);
     }
 }
 
 /// Publishes the node's current availability, if the node has ever registered an actor.
-pub(super) fn update_mark(inner: &Arc<Inner>) {
-    if !inner.has_registered_actor.load(Relaxed) {
+pub(super) fn update_mark(registry: &Arc<Registry>) {
+    if !registry.has_registered_actor.load(Relaxed) {
         return;
     }
-    let Some(node) = inner.node.upgrade() else { return };
-    let availability = Availability::of_local_node(inner, &node);
+    let Some(node) = registry.node.upgrade() else { return };
+    let availability = Availability::of_local_node(registry, &node);
 
-    let state = inner.read();
+    let state = registry.read();
     let local_marks = marks(&state).filter(|mark| mark.node == state.id).cloned();
     let (current, outdated): (Vec<_>, Vec<_>) =
         local_marks.partition(|mark| Availability::of_mark(mark) == availability);
@@ -95,22 +95,25 @@ pub(super) fn update_mark(inner: &Arc<Inner>) {
 
     if current.is_empty() && availability != Availability::Eligible {
         // If the mark cannot be registered, the next tick retries.
-        let Ok(mark) = register_mark(inner, availability) else { return };
+        let Ok(mark) = register_mark(registry, availability) else { return };
         mark.detach();
     }
 
     // The old mark ends last, so that the node never looks eligible in between.
     for mark in outdated {
-        inner.end(mark.number, Ended::Stopped);
+        registry.end(mark.number, Ended::Stopped);
     }
 }
 
-fn register_mark(inner: &Arc<Inner>, availability: Availability) -> Result<Registration, ServicesError> {
+fn register_mark(
+    registry: &Arc<Registry>,
+    availability: Availability,
+) -> Result<Registration, ServicesError> {
     let label = (availability == Availability::Ineligible).then(|| INELIGIBLE_LABEL.into());
     let record = Record { name: MARK_NAME.into(), kind: INELIGIBLE.into(), label, role: Role::Hub };
 
     // A mark has no actor that could stop, and it receives no messages.
     let is_connected = Arc::new(|| true);
     let no_handler = |_: &Cluster, _| Ok(None);
-    Registration::register_shared(inner, record, is_connected, None, no_handler)
+    Registration::register_shared(registry, record, is_connected, None, no_handler)
 }

@@ -283,7 +283,7 @@ impl EndedClaims {
     /// Updates the ended claims when a new claim appears.
     ///
     /// The same node may have just ended a claim of this name with a lower priority number. In that case the
-    /// claim was only [renumbered](crate::registry::inner::Inner::renumber_claims), so the record of its end
+    /// claim was only [renumbered](crate::registry::shared::Registry::renumber_claims), so the record of its end
     /// is dropped.
     pub(crate) fn on_new_claim(&mut self, key: &ClaimKey, priority: u64, node: &NodeId) {
         let Some(previous) = self.get(key) else { return };

@@ -33,8 +33,8 @@ use tokio::sync::watch;
 
 use super::availability;
 use super::entry::Ended;
-use super::inner::Inner;
 use super::replica::{NodeVersion, Transition, Update};
+use super::shared::Registry;
 use super::state::State;
 
 mod broadcast;
@@ -105,20 +105,20 @@ struct Digest(Vec<NodeVersion>);
 pub(crate) struct OpenFor(pub(crate) u64);
 
 /// Starts the actor that replicates the registry. The actor runs on the node's thread.
-pub(crate) fn start(inner: &Arc<Inner>) -> Result<(), Stopped> {
-    let node = inner.node.upgrade().ok_or(Stopped)?;
-    let inner = inner.clone();
+pub(crate) fn start(registry: &Arc<Registry>) -> Result<(), Stopped> {
+    let node = registry.node.upgrade().ok_or(Stopped)?;
+    let registry = registry.clone();
 
     // Create the guard outside the task, because the task may be dropped before its first poll.
-    let shutdown_guard = ShutdownGuard { inner: inner.clone() };
+    let shutdown_guard = ShutdownGuard { registry: registry.clone() };
     node.spawn(async move {
         let _shutdown_guard = shutdown_guard;
-        let Some(node) = inner.node.upgrade() else { return };
+        let Some(node) = registry.node.upgrade() else { return };
 
         // Restart without limit. If the registry ended on a running node, peers would keep its entries and
         // claims.
         let supervisor = start_supervisor(&node, RestartPolicy::forever(), log_supervisor_event);
-        let exchange = supervise(&supervisor, &inner);
+        let exchange = supervise(&supervisor, &registry);
         let subscribed = subscribe(&node, &exchange);
         drop(node);
 
@@ -140,12 +140,12 @@ fn log_supervisor_event(event: Event) {
 
 /// A guard that ends all watches, pending waits and registrations when it is dropped at node shutdown.
 struct ShutdownGuard {
-    inner: Arc<Inner>,
+    registry: Arc<Registry>,
 }
 
 impl Drop for ShutdownGuard {
     fn drop(&mut self) {
-        let mut state = self.inner.write();
+        let mut state = self.registry.write();
         state.is_closed = true;
         state.watchers.close();
         let end_waiters = std::mem::take(&mut state.end_waiters);
@@ -153,17 +153,17 @@ impl Drop for ShutdownGuard {
         drop(state);
 
         // No task may keep waiting for a startup that will never finish.
-        self.inner.has_started_up.send_replace(true);
-        self.inner.is_complete.send_replace(true);
+        self.registry.has_started_up.send_replace(true);
+        self.registry.is_complete.send_replace(true);
         drop(end_waiters);
         // Dropping an actor runs application code, so the lock must have been released.
         drop(local_actors);
     }
 }
 
-fn supervise(supervisor: &Supervisor, inner: &Arc<Inner>) -> Addr<Exchange> {
-    let inner = Arc::downgrade(inner);
-    let create = move || Exchange { inner: inner.clone(), ..Exchange::default() };
+fn supervise(supervisor: &Supervisor, registry: &Arc<Registry>) -> Addr<Exchange> {
+    let registry = Arc::downgrade(registry);
+    let create = move || Exchange { registry: registry.clone(), ..Exchange::default() };
     supervisor.supervise("services", MAILBOX_CAPACITY, create)
 }
 
@@ -193,7 +193,7 @@ fn subscribe(node: &Cluster, exchange: &Addr<Exchange>) -> Result<(), Stopped> {
 
 #[derive(Default)]
 pub(crate) struct Exchange {
-    inner: Weak<Inner>,
+    registry: Weak<Registry>,
     /// Whether a pull request is in flight.
     is_pulling: bool,
     /// Whether the pull requests are a [catch-up](Self::catch_up) after this node lost contact with its peers.
@@ -237,9 +237,9 @@ impl Actor for Exchange {
     fn started(&mut self, ctx: &mut Context<Self>) {
         ctx.run_later(TICK_INTERVAL, Self::tick);
         self.settle(ctx);
-        if let Some(inner) = self.inner.upgrade() {
-            ctx.spawn(availability::watch(inner.clone()).into_actor(self));
-            ctx.spawn(broadcast_changes(inner).into_actor(self));
+        if let Some(registry) = self.registry.upgrade() {
+            ctx.spawn(availability::watch(registry.clone()).into_actor(self));
+            ctx.spawn(broadcast_changes(registry).into_actor(self));
         }
     }
 }
@@ -251,15 +251,15 @@ impl Child for Exchange {}
 impl Exchange {
     /// Does the periodic work: cleans up, publishes the metrics, advances the startup, and pulls what is missing.
     fn tick(&mut self, ctx: &mut Context<Self>) {
-        let Some(inner) = self.inner.upgrade() else { return };
+        let Some(registry) = self.registry.upgrade() else { return };
         self.ticks += 1;
 
-        let state = inner.read();
-        let entries = state.registry.len();
-        let bytes = state.registry.bytes();
-        let max_bytes = state.registry.max_bytes;
-        let is_alone = state.registry.member_count() <= 1;
-        let has_unconfirmed = !state.registry.unconfirmed().is_empty();
+        let state = registry.read();
+        let entries = state.table.len();
+        let bytes = state.table.bytes();
+        let max_bytes = state.table.max_bytes;
+        let is_alone = state.table.member_count() <= 1;
+        let has_unconfirmed = !state.table.unconfirmed().is_empty();
         drop(state);
         self.unconfirmed_ticks = if has_unconfirmed { self.unconfirmed_ticks + 1 } else { 0 };
 
@@ -268,10 +268,10 @@ impl Exchange {
             self.withdraw_stopped(first_number, ctx);
         }
         if self.ticks.is_multiple_of(FORGET_TICKS) {
-            inner.write().forget_unused(now());
+            registry.write().forget_unused(now());
         }
 
-        let Some(node) = inner.node.upgrade().filter(Cluster::is_running) else {
+        let Some(node) = registry.node.upgrade().filter(Cluster::is_running) else {
             ctx.stop();
             return;
         };
@@ -281,15 +281,15 @@ impl Exchange {
             metrics.budget = max_bytes as u64;
         });
 
-        self.advance_startup(&inner, &node, is_alone);
+        self.advance_startup(&registry, &node, is_alone);
 
         if let Some(member) = self.returned_member.take() {
             self.pull_claims(&member.id, Some(member.lost_since), ctx);
         }
-        self.catch_up(&inner, ctx);
+        self.catch_up(&registry, ctx);
 
-        availability::update_mark(&inner);
-        for extension in inner.extensions.iter() {
+        availability::update_mark(&registry);
+        for extension in registry.extensions.iter() {
             extension.on_tick(&node);
         }
 
@@ -299,7 +299,7 @@ impl Exchange {
 
     /// Completes the registry of a node that is alone, and lets `Services::start` return after [`STARTUP_TICKS`]
     /// even if the registry is not complete.
-    fn advance_startup(&self, inner: &Inner, node: &Cluster, is_alone: bool) {
+    fn advance_startup(&self, registry: &Registry, node: &Cluster, is_alone: bool) {
         // A node without peers has no entries to wait for, unless it is still trying to join.
         let has_startup_timed_out = self.ticks >= STARTUP_TICKS;
         let is_done_joining = || self.ticks > 1 && node.join_state().is_ready();
@@ -307,13 +307,13 @@ impl Exchange {
             self.try_mark_complete();
         }
         if has_startup_timed_out {
-            set_flag(&inner.has_started_up);
+            set_flag(&registry.has_started_up);
         }
     }
 
     /// Pulls all registry entries from a peer if this node has regained contact with the cluster, because it
     /// missed all broadcasts while it was disconnected.
-    fn catch_up(&mut self, inner: &Inner, ctx: &mut Context<Self>) {
+    fn catch_up(&mut self, registry: &Registry, ctx: &mut Context<Self>) {
         if self.is_pulling {
             return;
         }
@@ -321,18 +321,18 @@ impl Exchange {
         self.is_catching_up = false;
 
         // An attempt needs contact with the peers. `is_up_to_date` comes first, because it records a loss of contact.
-        if inner.is_up_to_date() || !inner.is_in_touch() {
+        if registry.is_up_to_date() || !registry.is_in_touch() {
             return;
         }
 
-        let state = inner.read();
-        let digest = state.registry.digest();
+        let state = registry.read();
+        let digest = state.table.digest();
         let peers: Vec<NodeId> = digest.iter().map(NodeVersion::id).filter(|id| *id != state.id).collect();
         drop(state);
 
         if peers.is_empty() {
             // No peer has registered anything.
-            finish_catch_up(inner);
+            finish_catch_up(registry);
             return;
         }
 
@@ -345,16 +345,16 @@ impl Exchange {
     /// Records that this node has received the registry entries of all peers, and wakes the tasks that are waiting
     /// for those entries. Does nothing until the entries of all members are visible.
     fn try_mark_complete(&self) {
-        let Some(inner) = self.inner.upgrade() else { return };
+        let Some(registry) = self.registry.upgrade() else { return };
         // While a claim is not visible yet, its name would appear to be free. A later tick completes the registry.
-        if !inner.read().registry.shows_all_members() {
+        if !registry.read().table.shows_all_members() {
             return;
         }
 
-        let has_changed = set_flag(&inner.is_complete);
+        let has_changed = set_flag(&registry.is_complete);
         if has_changed {
-            inner.has_started_up.send_replace(true);
-            inner.read().wake_all_standbys();
+            registry.has_started_up.send_replace(true);
+            registry.read().wake_all_standbys();
         }
     }
 
@@ -364,17 +364,17 @@ impl Exchange {
         if self.is_pulling {
             return;
         }
-        let Some(inner) = self.inner.upgrade() else { return };
-        let Some(node) = inner.node.upgrade() else { return };
+        let Some(registry) = self.registry.upgrade() else { return };
+        let Some(node) = registry.node.upgrade() else { return };
 
-        let state = inner.read();
-        let incomplete = state.registry.incomplete();
-        let unconfirmed = state.registry.unconfirmed();
-        let is_complete = *inner.is_complete.borrow();
+        let state = registry.read();
+        let incomplete = state.table.incomplete();
+        let unconfirmed = state.table.unconfirmed();
+        let is_complete = *registry.is_complete.borrow();
 
         // The registry is complete when every peer has either sent its entries or has no registry.
         let lacks_nothing = incomplete.is_empty() && unconfirmed.is_empty();
-        if !is_complete && lacks_nothing && state.registry.member_count() > 1 {
+        if !is_complete && lacks_nothing && state.table.member_count() > 1 {
             drop(state);
             self.try_mark_complete();
             return;
@@ -411,11 +411,11 @@ impl Exchange {
         let peer = newer_peer.or_else(|| self.choose_peer(&state.id, outdated))?.clone();
 
         let (known, members_to_confirm) = if covers_all_nodes {
-            (state.registry.all_versions(), unconfirmed)
+            (state.table.all_versions(), unconfirmed)
         } else {
-            (state.registry.versions_of(outdated), outdated.clone())
+            (state.table.versions_of(outdated), outdated.clone())
         };
-        let announced_version = state.registry.announced_version(&peer);
+        let announced_version = state.table.announced_version(&peer);
 
         let request = Pull { known, of_all: covers_all_nodes };
         let pending = PendingPull { peer, announced_version, members_to_confirm };
@@ -445,16 +445,16 @@ impl Exchange {
         ctx: &mut Context<Self>,
     ) {
         self.is_pulling = false;
-        let Some(inner) = self.inner.upgrade() else { return };
+        let Some(registry) = self.registry.upgrade() else { return };
         // This must be read before the response confirms the peer.
-        let was_unconfirmed = inner.read().registry.unconfirmed().contains(&pull.peer);
+        let was_unconfirmed = registry.read().table.unconfirmed().contains(&pull.peer);
 
         match response {
             Ok(response) => {
                 let has_more = response.more;
-                let has_changed = apply_response(&inner, pull, response);
+                let has_changed = apply_response(&registry, pull, response);
                 if !has_more {
-                    self.finish_pull(&inner, pull, ctx);
+                    self.finish_pull(&registry, pull, ctx);
                 } else if has_changed {
                     // Fetch the next page from the same peer.
                     self.pull(Some(&pull.peer), ctx);
@@ -467,7 +467,7 @@ impl Exchange {
             Err(
                 AskError::NotSent(NotSent::Never(Cause::NoHandler)) | AskError::Send(SendError::Untyped(_)),
             ) => {
-                inner.change(|registry, events| registry.confirm(&pull.peer, events));
+                registry.change(|table, events| table.confirm(&pull.peer, events));
                 if was_unconfirmed {
                     self.pull(None, ctx);
                 }
@@ -478,14 +478,14 @@ impl Exchange {
     }
 
     /// Called when a peer has sent everything that this node requested.
-    fn finish_pull(&mut self, inner: &Inner, pull: &PendingPull, ctx: &mut Context<Self>) {
-        inner.change(|registry, _| registry.record_final_response(&pull.peer, pull.announced_version));
+    fn finish_pull(&mut self, registry: &Registry, pull: &PendingPull, ctx: &mut Context<Self>) {
+        registry.change(|table, _| table.record_final_response(&pull.peer, pull.announced_version));
         if self.is_catching_up {
             self.is_catching_up = false;
-            finish_catch_up(inner);
+            finish_catch_up(registry);
         }
         // The registry becomes complete when the ended claims have arrived too.
-        if !*inner.is_complete.borrow() {
+        if !*registry.is_complete.borrow() {
             self.pull_claims(&pull.peer, None, ctx);
         }
     }
@@ -502,30 +502,30 @@ fn clear_flag(flag: &watch::Sender<bool>) {
 }
 
 /// Notifies the extensions that this node has reconnected, and records that it has all changes again.
-fn finish_catch_up(inner: &Inner) {
-    inner.read().report_transition(&Transition::Reconnected);
-    inner.is_behind.store(false, Relaxed);
+fn finish_catch_up(registry: &Registry) {
+    registry.read().report_transition(&Transition::Reconnected);
+    registry.is_behind.store(false, Relaxed);
 }
 
 /// Applies the updates in the response to a pull, and confirms the members whose copies are now up to date. Returns
 /// whether any update has changed the registry.
-fn apply_response(inner: &Inner, pull: &PendingPull, response: Missing) -> bool {
-    let local_id = inner.read().id.clone();
-    inner.change(|registry, events| {
+fn apply_response(registry: &Registry, pull: &PendingPull, response: Missing) -> bool {
+    let local_id = registry.read().id.clone();
+    registry.change(|table, events| {
         let mut has_changed = false;
         for update in response.updates {
             if update.id() != local_id {
-                has_changed |= registry.apply_update(update, events);
+                has_changed |= table.apply_update(update, events);
             }
         }
 
         if !response.more {
             for member in &pull.members_to_confirm {
-                registry.confirm(member, events);
+                table.confirm(member, events);
             }
         } else if !has_changed {
             // The peer has sent its own entries, but is still missing the entries of other nodes.
-            registry.confirm(&pull.peer, events);
+            table.confirm(&pull.peer, events);
         }
         has_changed
     })
@@ -534,12 +534,14 @@ fn apply_response(inner: &Inner, pull: &PendingPull, response: Missing) -> bool 
 impl Handler<Pull> for Exchange {
     type Result = Missing;
     fn handle(&mut self, request: Pull, ctx: &mut Context<Self>) -> Missing {
-        let Some(inner) = self.inner.upgrade() else { return Missing { updates: Vec::new(), more: true } };
-        let (updates, has_more) = inner.read().registry.missing_updates(&request.known, request.of_all);
+        let Some(registry) = self.registry.upgrade() else {
+            return Missing { updates: Vec::new(), more: true };
+        };
+        let (updates, has_more) = registry.read().table.missing_updates(&request.known, request.of_all);
         yield_if_many(updates.iter().map(Update::len).sum(), ctx);
 
         // A node whose own registry is incomplete must not report the response as complete.
-        let more = has_more || (request.of_all && !*inner.is_complete.borrow());
+        let more = has_more || (request.of_all && !*registry.is_complete.borrow());
         Missing { updates, more }
     }
 }
@@ -547,37 +549,39 @@ impl Handler<Pull> for Exchange {
 impl Handler<MemberEvent> for Exchange {
     type Result = ();
     fn handle(&mut self, event: MemberEvent, ctx: &mut Context<Self>) {
-        let Some(inner) = self.inner.upgrade() else { return };
+        let Some(registry) = self.registry.upgrade() else { return };
         let now = now();
-        let Some(local_id) = inner.node.upgrade().map(|node| node.view().local().id.clone()) else { return };
-        switch_instance_if_needed(&inner, &local_id);
+        let Some(local_id) = registry.node.upgrade().map(|node| node.view().local().id.clone()) else {
+            return;
+        };
+        switch_instance_if_needed(&registry, &local_id);
 
-        let Some(view) = inner.node.upgrade().map(|node| node.view()) else { return };
-        let change = inner.write().reachability.apply_event(&event, &view, now);
+        let Some(view) = registry.node.upgrade().map(|node| node.view()) else { return };
+        let change = registry.write().reachability.apply_event(&event, &view, now);
 
         // A lost member has returned, and each side may have missed the other's changes.
         if let Some(lost_since) = change.was_lost_since
             && let Some(member) = event.member()
         {
             self.record_return(&member.id, lost_since);
-            announce_if_missed(&inner, &member.id);
+            announce_if_missed(&registry, &member.id);
         }
 
         // This must be read before the event adds a member to the registry.
-        let was_alone = inner.read().registry.member_count() <= 1;
+        let was_alone = registry.read().table.member_count() <= 1;
         if let MemberEvent::Joined { member, .. } = &event {
-            report_if_reconnected(&inner, member);
+            report_if_reconnected(&registry, member);
         }
-        apply_member_event(&inner, &event, &local_id, now);
+        apply_member_event(&registry, &event, &local_id, now);
 
         // The claims that this node has made on the minority side of a partition must lose to the majority's.
         if let Some(since) = change.partitioned_since {
-            inner.renumber_claims(since);
+            registry.renumber_claims(since);
         }
         self.settle(ctx);
 
-        if was_alone && inner.read().registry.member_count() > 1 {
-            self.on_first_peers(&inner, ctx);
+        if was_alone && registry.read().table.member_count() > 1 {
+            self.on_first_peers(&registry, ctx);
         }
     }
 }
@@ -593,79 +597,79 @@ impl Exchange {
     }
 
     /// Exchanges entries with the first peers of a node that was alone. Neither side has the other's entries yet.
-    fn on_first_peers(&mut self, inner: &Inner, ctx: &mut Context<Self>) {
-        clear_flag(&inner.is_complete);
+    fn on_first_peers(&mut self, registry: &Registry, ctx: &mut Context<Self>) {
+        clear_flag(&registry.is_complete);
 
-        let mut state = inner.write();
+        let mut state = registry.write();
         state.restart_broadcasts();
-        inner.finish_change(state, Vec::new());
+        registry.finish_change(state, Vec::new());
 
         self.pull(None, ctx);
     }
 }
 
 /// Moves the local entries to `local_id` if this node has left and joined again as a new instance.
-fn switch_instance_if_needed(inner: &Inner, local_id: &NodeId) {
-    if *local_id == inner.read().id {
+fn switch_instance_if_needed(registry: &Registry, local_id: &NodeId) {
+    if *local_id == registry.read().id {
         return;
     }
-    let mut state = inner.write();
+    let mut state = registry.write();
     let removed = state.become_instance(local_id.clone());
-    inner.finish_change(state, removed);
+    registry.finish_change(state, removed);
 }
 
 /// Notifies the extensions if a joining member may come from the other side of a partition.
-fn report_if_reconnected(inner: &Inner, member: &Member) {
+fn report_if_reconnected(registry: &Registry, member: &Member) {
     // Until the startup is over, there are no topic subscribers that could have missed messages.
-    if !*inner.has_started_up.borrow() {
+    if !*registry.has_started_up.borrow() {
         return;
     }
-    let Some(node) = inner.node.upgrade() else { return };
+    let Some(node) = registry.node.upgrade() else { return };
     let Some(started) = member.started() else { return };
 
     let uptime = node.now().duration_since(started);
     if uptime.is_ok_and(|uptime| uptime > MAX_JOIN_TIME) {
-        inner.read().report_transition(&Transition::Reconnected);
+        registry.read().report_transition(&Transition::Reconnected);
     }
 }
 
 /// Shows or hides the entries of a peer, and records whether the peer is unreachable.
-fn apply_member_event(inner: &Inner, event: &MemberEvent, local_id: &NodeId, now: Instant) {
+fn apply_member_event(registry: &Registry, event: &MemberEvent, local_id: &NodeId, now: Instant) {
     match event {
-        MemberEvent::Snapshot(view) => apply_view(inner, view, local_id, now),
+        MemberEvent::Snapshot(view) => apply_view(registry, view, local_id, now),
         // The local entries stay in the local registry while this node is not a member.
         _ if event.member().is_some_and(|member| member.name() == local_id.name()) => {}
         MemberEvent::Left { member, .. } => {
-            inner.change(|registry, events| registry.mark_gone(&member.id, Ended::NodeLeft, now, events));
+            registry.change(|table, events| table.mark_gone(&member.id, Ended::NodeLeft, now, events));
         }
         MemberEvent::Dead { member, .. } => {
-            inner.change(|registry, events| registry.mark_gone(&member.id, Ended::NodeDead, now, events));
+            registry.change(|table, events| table.mark_gone(&member.id, Ended::NodeDead, now, events));
         }
         MemberEvent::Joined { member, .. } | MemberEvent::Refuted { member, .. } => {
-            inner.change(|registry, events| registry.mark_present(&member.id, now, events));
-            inner.write().set_unreachable(&member.id, false);
+            registry.change(|table, events| table.mark_present(&member.id, now, events));
+            registry.write().set_unreachable(&member.id, false);
         }
-        MemberEvent::Unreachable { member, .. } => inner.write().set_unreachable(&member.id, true),
+        MemberEvent::Unreachable { member, .. } => registry.write().set_unreachable(&member.id, true),
         // This may be a new suspicion, after a refutation that this node missed.
-        MemberEvent::Suspected { member, .. } => inner.write().set_unreachable(&member.id, false),
+        MemberEvent::Suspected { member, .. } => registry.write().set_unreachable(&member.id, false),
         _ => {}
     }
 }
 
 /// Makes the registry's members match a snapshot of the membership.
-fn apply_view(inner: &Inner, view: &View, local_id: &NodeId, now: Instant) {
-    inner.change(|registry, events| {
-        let peers = registry.present_nodes().filter(|id| *id != local_id);
+fn apply_view(registry: &Registry, view: &View, local_id: &NodeId, now: Instant) {
+    registry.change(|table, events| {
+        let peers = table.present_nodes().filter(|id| *id != local_id);
         let gone: Vec<NodeId> = peers.filter(|id| !is_present(view, id)).cloned().collect();
         for id in &gone {
-            registry.mark_gone(id, Ended::NodeDead, now, events);
+            table.mark_gone(id, Ended::NodeDead, now, events);
         }
         for member in view.alive() {
-            registry.mark_present(&member.id, now, events);
+            table.mark_present(&member.id, now, events);
         }
     });
 
-    let mut state = inner.write();
+    let mut state = registry.write();
     for member in view.alive() {
         state.set_unreachable(&member.id, view.is_unreachable(member.name()));
     }
@@ -678,11 +682,11 @@ fn is_present(view: &View, id: &NodeId) -> bool {
 impl Handler<BeforeLeave> for Exchange {
     type Result = ResponseActFuture<Self, ()>;
     fn handle(&mut self, leave: BeforeLeave, _: &mut Context<Self>) -> Self::Result {
-        let inner = self.inner.upgrade();
+        let registry = self.registry.upgrade();
         let notify_extensions = async move {
-            let Some(inner) = inner else { return };
-            let local_id = inner.read().id.clone();
-            for extension in inner.extensions.iter() {
+            let Some(registry) = registry else { return };
+            let local_id = registry.read().id.clone();
+            for extension in registry.extensions.iter() {
                 extension.before_leave(local_id.clone(), leave).await;
             }
         };
@@ -693,8 +697,8 @@ impl Handler<BeforeLeave> for Exchange {
 impl Handler<Pinged> for Exchange {
     type Result = ();
     fn handle(&mut self, ping: Pinged, _: &mut Context<Self>) {
-        let Some(inner) = self.inner.upgrade() else { return };
-        let mut state = inner.write();
+        let Some(registry) = self.registry.upgrade() else { return };
+        let mut state = registry.write();
         state.reachability.record_response(&ping.member.id, now());
 
         // This is a moving average, in which the new sample has a weight of one eighth.
@@ -706,8 +710,8 @@ impl Handler<Pinged> for Exchange {
 impl Handler<OpenFor> for Exchange {
     type Result = Option<Duration>;
     fn handle(&mut self, OpenFor(number): OpenFor, _: &mut Context<Self>) -> Option<Duration> {
-        let inner = self.inner.upgrade()?;
-        let state = inner.read();
+        let registry = self.registry.upgrade()?;
+        let state = registry.read();
         let hub = state.local_actors.get(&number)?;
         Some(now().saturating_duration_since(hub.registered_at))
     }
@@ -727,8 +731,8 @@ impl Handler<Export> for Exchange {
 impl Exchange {
     /// Returns the encoded [`Digest`], or `None` if no member has registered anything.
     fn encode_digest(&self) -> Option<Bytes> {
-        let inner = self.inner.upgrade()?;
-        let versions = inner.read().registry.digest();
+        let registry = self.registry.upgrade()?;
+        let versions = registry.read().table.digest();
         if versions.is_empty() {
             return None;
         }
@@ -740,13 +744,13 @@ impl Handler<Merge> for Exchange {
     type Result = ();
     fn handle(&mut self, merge: Merge, ctx: &mut Context<Self>) {
         let Ok(Digest(mut versions)) = from_bytes(&merge.state) else { return };
-        let Some(inner) = self.inner.upgrade() else { return };
+        let Some(registry) = self.registry.upgrade() else { return };
 
         // No peer can have a newer version of this node's own entries.
-        let local_id = inner.read().id.clone();
+        let local_id = registry.read().id.clone();
         versions.retain(|version| version.id() != local_id);
 
-        let is_behind = inner.change(|registry, _| registry.record_digest(&versions));
+        let is_behind = registry.change(|table, _| table.record_digest(&versions));
         if is_behind {
             self.pull(Some(&merge.from), ctx);
         }

@@ -13,9 +13,9 @@ use actix_memberlist::{Cluster, Stopped, Subscription};
 use super::claims::ClaimKey;
 use super::entry::{Ended, Entry, MAX_NAME, Record, Role, check_name};
 use super::error::ServicesError;
-use super::inner::Inner;
 use super::registration_state::RegistrationState;
 use super::replica::Change;
+use super::shared::Registry;
 use super::state::{IsConnected, LocalActor, LocalClaim, ServeClaim, State};
 
 /// A guard that keeps an actor registered. Dropping it ends the registration, unless it is
@@ -31,7 +31,7 @@ use super::state::{IsConnected, LocalActor, LocalClaim, ServeClaim, State};
     `.detach()`"]
 pub struct Registration {
     /// `None` once the registration is detached.
-    pub(crate) services: Option<Arc<Inner>>,
+    pub(crate) services: Option<Arc<Registry>>,
     /// The entry that was created at registration. The registry may since have replaced it.
     pub(crate) entry: Arc<Entry>,
     pub(crate) state: Arc<RegistrationState>,
@@ -47,7 +47,7 @@ impl Registration {
     /// Registers a local actor. `serve` must install the message handler for the new registration number. It
     /// is called before any peer learns that number.
     pub(crate) fn register_shared(
-        inner: &Arc<Inner>,
+        registry: &Arc<Registry>,
         record: Record,
         is_connected: Arc<IsConnected>,
         on_end: Option<Box<dyn FnOnce() + Send + Sync>>,
@@ -55,30 +55,30 @@ impl Registration {
     ) -> Result<Self, ServicesError> {
         let mut actor = LocalActor::new(is_connected);
         actor.on_end = on_end;
-        Self::register(inner, record, actor, Ownership::Shared, serve)
+        Self::register(registry, record, actor, Ownership::Shared, serve)
     }
 
     /// Registers a local actor as the exclusive owner of a name.
     pub(crate) fn claim(
-        inner: &Arc<Inner>,
+        registry: &Arc<Registry>,
         (name, kind): ClaimKey,
         is_connected: Arc<IsConnected>,
         needs_majority: bool,
         serve: Arc<ServeClaim>,
     ) -> Result<Self, ServicesError> {
         // A local predecessor that has just stopped must not make the name look taken.
-        inner.withdraw_stopped_claim(&name, &kind);
+        registry.withdraw_stopped_claim(&name, &kind);
 
         // `prepare_claim` replaces this priority number.
         let record = Record { name, kind, label: None, role: Role::Claim(u64::MAX) };
         let actor = LocalActor::new(is_connected);
         let ownership = Ownership::Exclusive { needs_majority, serve: &serve };
-        Self::register(inner, record, actor, ownership, &*serve)
+        Self::register(registry, record, actor, ownership, &*serve)
     }
 
     /// Checks that the entry is allowed, installs the actor's handler with `serve`, and adds the entry.
     fn register(
-        inner: &Arc<Inner>,
+        registry: &Arc<Registry>,
         mut record: Record,
         mut actor: LocalActor,
         ownership: Ownership<'_>,
@@ -88,32 +88,32 @@ impl Registration {
         if !(actor.is_connected)() {
             return Err(ServicesError::ActorStopped);
         }
-        let node = inner.node.upgrade().ok_or(Stopped)?;
+        let node = registry.node.upgrade().ok_or(Stopped)?;
 
         // On an early return, the lock is released before `actor` is dropped, because dropping `actor` runs
         // application code.
-        let mut state = inner.write();
+        let mut state = registry.write();
         if state.is_closed {
             return Err(Stopped.into());
         }
         check_capacity(&node, &state, &record)?;
         if let Ownership::Exclusive { needs_majority, serve } = ownership {
-            actor.claim = Some(prepare_claim(inner, &state, &mut record, needs_majority, serve)?);
+            actor.claim = Some(prepare_claim(registry, &state, &mut record, needs_majority, serve)?);
         }
 
         // The registration number is the version of the `Change::Up` below.
-        let number = state.registry.version(&state.id) + 1;
+        let number = state.table.version(&state.id) + 1;
         actor.handler = serve(&node, number)?;
         let registration = actor.registration.clone();
         registration.number.store(number, Relaxed);
         state.local_actors.insert(number, actor);
 
         let removed = state.change_local(Change::Up(record));
-        let entry = state.registry.get(&state.id, number).cloned();
-        inner.finish_change(state, removed);
+        let entry = state.table.get(&state.id, number).cloned();
+        registry.finish_change(state, removed);
 
         let entry = entry.ok_or(Stopped)?;
-        Ok(Self { services: Some(inner.clone()), entry, state: registration })
+        Ok(Self { services: Some(registry.clone()), entry, state: registration })
     }
 
     /// Returns the current registration number. The number changes when a claim is re-registered after a
@@ -124,9 +124,9 @@ impl Registration {
 
     /// Returns the actor's registry entry, as peers see it.
     pub fn entry(&self) -> Arc<Entry> {
-        let Some(inner) = &self.services else { return self.entry.clone() };
-        let state = inner.read();
-        let current = state.registry.get(&state.id, self.number());
+        let Some(registry) = &self.services else { return self.entry.clone() };
+        let state = registry.read();
+        let current = state.table.get(&state.id, self.number());
         current.unwrap_or(&self.entry).clone()
     }
 
@@ -146,8 +146,8 @@ impl Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        if let Some(inner) = self.services.take() {
-            inner.end(self.number(), Ended::Stopped);
+        if let Some(registry) = self.services.take() {
+            registry.end(self.number(), Ended::Stopped);
         }
     }
 }
@@ -175,17 +175,17 @@ fn check_strings(record: &Record) -> Result<(), ServicesError> {
 
 /// Checks that a new entry fits into the registry, and counts a refusal in the metrics.
 fn check_capacity(node: &Cluster, state: &State, record: &Record) -> Result<(), ServicesError> {
-    let registry = &state.registry;
-    if registry.has_capacity_for(record) {
+    let table = &state.table;
+    if table.has_capacity_for(record) {
         return Ok(());
     }
     update_registry_metrics(node, |metrics| metrics.refused += 1);
-    Err(ServicesError::Full { entries: registry.len(), bytes: registry.bytes(), max: registry.max_bytes })
+    Err(ServicesError::Full { entries: table.len(), bytes: table.bytes(), max: table.max_bytes })
 }
 
 /// Checks that this node may claim the name of `record` now, and stores the claim's priority number in `record`.
 fn prepare_claim(
-    inner: &Inner,
+    registry: &Registry,
     state: &State,
     record: &mut Record,
     needs_majority: bool,
@@ -196,7 +196,7 @@ fn prepare_claim(
         return Err(ServicesError::Taken(holder.clone()));
     }
     // Until the entries of all members have arrived and are visible, the name may only appear to be free.
-    if !*inner.is_complete.borrow() || !state.registry.shows_all_members() {
+    if !*registry.is_complete.borrow() || !state.table.shows_all_members() {
         return Err(ServicesError::NotReady);
     }
     if needs_majority && !state.reachability.has_majority() {
@@ -204,7 +204,7 @@ fn prepare_claim(
     }
 
     let previous_claim = state.ended_claims.get(&key);
-    let priorities = state.reachability.priorities(inner.start_time, previous_claim);
+    let priorities = state.reachability.priorities(registry.start_time, previous_claim);
     record.role = Role::Claim(priorities.initial);
     Ok(LocalClaim {
         claimed_at: now(),

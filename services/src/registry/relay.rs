@@ -13,15 +13,15 @@ use actix_memberlist::{AskError, Cause, NodeId, PeerMessage, SendError, Stopped}
 use futures_util::FutureExt;
 use tokio::sync::oneshot;
 
-use super::inner::Inner;
 use super::service::{Choice, Service};
+use super::shared::Registry;
 
 /// The minimum time between two warnings about lost messages in the same failure category.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Creates a `Recipient` for the actors of `name`. `timeout` applies to each message.
 pub(crate) fn recipient<M: PeerMessage<Result: Send>>(
-    services: &Arc<Inner>,
+    services: &Arc<Registry>,
     name: &str,
     timeout: Duration,
 ) -> Result<Recipient<M>, Stopped> {
@@ -37,7 +37,7 @@ pub(crate) fn recipient<M: PeerMessage<Result: Send>>(
 }
 
 struct NameForwarder<M> {
-    services: Arc<Inner>,
+    services: Arc<Registry>,
     timeout: Duration,
     losses: Arc<LossLog>,
     /// The actor that was chosen for the latest message. `is_at_limit` reports on the link to this actor.

@@ -113,7 +113,7 @@ impl NodeEntries {
 
 /// All entries of all nodes.
 #[derive(Default)]
-pub(crate) struct Registry {
+pub(crate) struct EntryTable {
     nodes: BTreeMap<NodeId, NodeEntries>,
     /// The visible entries.
     names: Names,
@@ -133,7 +133,7 @@ pub(crate) struct Registry {
     garbage: Vec<NodeEntries>,
 }
 
-impl Registry {
+impl EntryTable {
     pub(crate) fn new(max_bytes: usize) -> Self {
         Self { max_bytes, ..Self::default() }
     }

@@ -13,7 +13,7 @@ use actix_memberlist::{AskError, NodeId, Peer, PeerMessage, SendError, Sent};
 use super::availability::{self, Availability};
 use super::entry::{Ended, Entry, STANDBY};
 use super::error::NotFound;
-use super::inner::Inner;
+use super::shared::Registry;
 use super::state::State;
 
 /// 2^64 divided by the golden ratio. The high bits of a product with this number are well mixed.
@@ -41,7 +41,7 @@ pub enum Choice {
 /// The handle always refers to the same actor. If that actor stops, look up the name again.
 pub struct Service<M> {
     entry: Arc<Entry>,
-    services: Arc<Inner>,
+    services: Arc<Registry>,
     unseen_failures: UnseenFailures,
     _sends: PhantomData<fn(M)>,
 }
@@ -77,10 +77,10 @@ impl Drop for InFlightGuard {
 }
 
 impl<M> Service<M> {
-    pub(crate) fn new(inner: &Arc<Inner>, entry: &Arc<Entry>) -> Self {
+    pub(crate) fn new(registry: &Arc<Registry>, entry: &Arc<Entry>) -> Self {
         Self {
             entry: entry.clone(),
-            services: inner.clone(),
+            services: registry.clone(),
             unseen_failures: UnseenFailures::default(),
             _sends: PhantomData,
         }
@@ -89,8 +89,8 @@ impl<M> Service<M> {
 
 impl<M: PeerMessage> Service<M> {
     /// Finds an actor that is registered under a name and handles messages `M`.
-    pub(crate) fn find(inner: &Arc<Inner>, name: &str, choice: Choice) -> Result<Self, NotFound> {
-        let state = inner.read();
+    pub(crate) fn find(registry: &Arc<Registry>, name: &str, choice: Choice) -> Result<Self, NotFound> {
+        let state = registry.read();
 
         // Only the actors with the lowest rank are candidates. Reachable nodes rank before unreachable nodes, and
         // availability breaks ties.
@@ -110,7 +110,7 @@ impl<M: PeerMessage> Service<M> {
         let turn = || state.actors(name, M::KIND).next().map_or(0, |first| next_turn(first, &state.id));
         let chosen = match choice {
             Choice::Any => round_robin(turn(), candidates),
-            Choice::Nearest => candidates().min_by_key(|entry| inner.distance(&state, &entry.node)),
+            Choice::Nearest => candidates().min_by_key(|entry| registry.distance(&state, &entry.node)),
             Choice::LeastLoaded => {
                 let min_load = candidates().map(|entry| entry.in_flight.load(Relaxed)).min();
                 let least_loaded =
@@ -121,13 +121,13 @@ impl<M: PeerMessage> Service<M> {
         };
 
         match chosen {
-            Some(entry) => Ok(Self::new(inner, entry)),
+            Some(entry) => Ok(Self::new(registry, entry)),
             None => Err(not_found::<M>(&state, name)),
         }
     }
 
     /// Returns a handle to the actor of an entry, if that actor handles messages `M`.
-    pub(crate) fn of_entry(inner: &Arc<Inner>, entry: &Arc<Entry>) -> Result<Self, NotFound> {
+    pub(crate) fn of_entry(registry: &Arc<Registry>, entry: &Arc<Entry>) -> Result<Self, NotFound> {
         if !entry.is_actor() {
             return Err(NotFound::Name(entry.name().to_owned()));
         }
@@ -135,7 +135,7 @@ impl<M: PeerMessage> Service<M> {
             let others = format!("{:?}", entry.kind());
             return Err(NotFound::Kind { name: entry.name().to_owned(), kind: M::KIND, others });
         }
-        Ok(Self::new(inner, entry))
+        Ok(Self::new(registry, entry))
     }
 
     /// Returns the actor's registry entry.
@@ -235,7 +235,7 @@ fn round_robin<I: Iterator>(turn: usize, candidates: impl Fn() -> I) -> Option<I
 
 /// Returns the error for a failed lookup, with the KINDs that are registered under the name instead.
 fn not_found<M: PeerMessage>(state: &State, name: &str) -> NotFound {
-    let entries = || state.registry.all_of_name(name);
+    let entries = || state.table.all_of_name(name);
     let has_standby = entries().any(|entry| entry.kind() == STANDBY && entry.label() == M::KIND);
 
     let holders = entries().filter(|entry| entry.kind() != STANDBY);

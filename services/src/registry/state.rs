@@ -16,7 +16,7 @@ use super::claims::{ClaimKey, EndedClaim, EndedClaims, Reachability, key_of};
 use super::entry::{Ended, Entry, HOST, OFFER, Pattern, Role, STANDBY};
 use super::extension::Extensions;
 use super::registration_state::RegistrationState;
-use super::replica::{Change, Event, Registry, Transition};
+use super::replica::{Change, EntryTable, Event, Transition};
 use super::watch::{ServiceEvent, Watchers};
 
 /// A registered local actor.
@@ -89,7 +89,7 @@ pub(crate) struct LocalClaim {
 pub(crate) struct State {
     /// The ID of this node. It changes when the node leaves and joins again as a new instance.
     pub(crate) id: NodeId,
-    pub(crate) registry: Registry,
+    pub(crate) table: EntryTable,
     /// The local actors, by registration number.
     pub(crate) local_actors: BTreeMap<u64, LocalActor>,
     /// The version of the first local change that has not been broadcast yet.
@@ -123,14 +123,14 @@ impl State {
         let id = view.local().id.clone();
 
         // This node is a member from the start. Extensions are notified only about peers.
-        let mut registry = Registry::new(max_bytes);
-        registry.mark_present(&id, now(), &mut Vec::new());
-        registry.confirm(&id, &mut Vec::new());
-        registry.transitions.clear();
+        let mut table = EntryTable::new(max_bytes);
+        table.mark_present(&id, now(), &mut Vec::new());
+        table.confirm(&id, &mut Vec::new());
+        table.transitions.clear();
 
         Self {
             id,
-            registry,
+            table,
             local_actors: BTreeMap::new(),
             first_unsent_version: 1,
             must_announce: false,
@@ -153,13 +153,13 @@ impl State {
     #[must_use]
     pub(crate) fn change<T>(
         &mut self,
-        change: impl FnOnce(&mut Registry, &mut Vec<Event>) -> T,
+        change: impl FnOnce(&mut EntryTable, &mut Vec<Event>) -> T,
     ) -> (T, Vec<LocalActor>) {
         let mut events = Vec::new();
-        let result = change(&mut self.registry, &mut events);
+        let result = change(&mut self.table, &mut events);
         let removed = self.dispatch(events);
 
-        for transition in std::mem::take(&mut self.registry.transitions) {
+        for transition in std::mem::take(&mut self.table.transitions) {
             self.report_transition(&transition);
         }
         self.free_garbage();
@@ -190,7 +190,7 @@ impl State {
             actor.registration.end(Ended::Replaced);
             removed.push(actor);
         }
-        self.registry.change_local(&self.id, Change::Down(number), events);
+        self.table.change_local(&self.id, Change::Down(number), events);
     }
 
     /// Notifies the extensions of a change to the membership.
@@ -201,7 +201,7 @@ impl State {
     }
 
     fn free_garbage(&mut self) {
-        let (garbage, len) = self.registry.take_garbage();
+        let (garbage, len) = self.table.take_garbage();
         drop_in_background(garbage, len);
     }
 
@@ -209,10 +209,10 @@ impl State {
     /// like [`change`](Self::change).
     #[must_use]
     pub(crate) fn settle(&mut self) -> Vec<LocalActor> {
-        let showed_all_members = self.registry.shows_all_members();
-        let (changed_reachability, removed) = self.change(Registry::settle);
+        let showed_all_members = self.table.shows_all_members();
+        let (changed_reachability, removed) = self.change(EntryTable::settle);
         // Claims are refused until the entries of all members are visible, so the standbys can try again now.
-        if !showed_all_members && self.registry.shows_all_members() {
+        if !showed_all_members && self.table.shows_all_members() {
             self.wake_all_standbys();
         }
         self.report_reachability(changed_reachability);
@@ -248,7 +248,7 @@ impl State {
     #[must_use]
     pub(crate) fn change_local(&mut self, change: Change) -> Vec<LocalActor> {
         let id = self.id.clone();
-        let ((), removed) = self.change(|registry, events| registry.change_local(&id, change, events));
+        let ((), removed) = self.change(|table, events| table.change_local(&id, change, events));
         removed
     }
 
@@ -258,7 +258,7 @@ impl State {
     }
 
     pub(crate) fn has_unsent_changes(&self) -> bool {
-        self.registry.version(&self.id) >= self.first_unsent_version
+        self.table.version(&self.id) >= self.first_unsent_version
     }
 
     /// Makes the next broadcast start again at the first local change, for peers that have none of the local entries.
@@ -283,7 +283,7 @@ impl State {
         for extension in self.extensions.iter() {
             extension.on_new_instance(&new_id);
         }
-        let ((), removed) = self.change(|registry, events| registry.rename(&old_id, &new_id, now(), events));
+        let ((), removed) = self.change(|table, events| table.rename(&old_id, &new_id, now(), events));
         self.report_transition(&Transition::Reconnected);
         removed
     }
@@ -348,7 +348,7 @@ impl State {
 
     /// Records whether a node is unreachable, and notifies the watchers of its actors.
     pub(crate) fn set_unreachable(&mut self, node: &NodeId, is_unreachable: bool) {
-        let entries = self.registry.set_unreachable(node, is_unreachable);
+        let entries = self.table.set_unreachable(node, is_unreachable);
         self.report_reachability(entries);
     }
 
@@ -393,7 +393,7 @@ impl State {
     /// - Unused notifiers, and unused state of the extensions.
     /// - Measurements of nodes that the registry no longer knows.
     pub(crate) fn forget_unused(&mut self, now: Instant) {
-        self.registry.forget_expired(now);
+        self.table.forget_expired(now);
         self.free_garbage();
         self.ended_claims.forget_expired(now);
 
@@ -403,8 +403,8 @@ impl State {
             extension.forget_unused();
         }
 
-        self.round_trips.retain(|node, _| self.registry.knows(node));
-        self.reachability.retain_members(|node| self.registry.knows(node));
+        self.round_trips.retain(|node, _| self.table.knows(node));
+        self.reachability.retain_members(|node| self.table.knows(node));
     }
 
     /// Returns the existing claim that prevents a new claim of `key`. This is the winning claim, if there is
@@ -412,24 +412,24 @@ impl State {
     /// still claims the name.
     pub(crate) fn holder(&self, key: &ClaimKey) -> Option<&Arc<Entry>> {
         let (name, kind) = key;
-        self.registry.claim(name, kind).or_else(|| self.registry.unconfirmed_claim(key))
+        self.table.claim(name, kind).or_else(|| self.table.unconfirmed_claim(key))
     }
 
     /// Returns the entry and the actor of the winning claim for a name and KIND, if this node holds that claim.
     pub(crate) fn local_claim(&self, name: &str, kind: &str) -> Option<(&Entry, &LocalActor)> {
-        let entry = self.registry.claim(name, kind).filter(|claim| claim.node == self.id)?;
+        let entry = self.table.claim(name, kind).filter(|claim| claim.node == self.id)?;
         let actor = self.local_actors.get(&entry.number)?;
         Some((entry, actor))
     }
 
     /// Returns the actors that match a pattern.
     pub(crate) fn matching(&self, pattern: &Pattern) -> Vec<Arc<Entry>> {
-        let entries = self.registry.matching(pattern, None);
+        let entries = self.table.matching(pattern, None);
         entries.filter(|entry| entry.record.role != Role::Hub).cloned().collect()
     }
 
     /// Returns the actors of a name that handle messages of the given KIND.
     pub(crate) fn actors<'s>(&'s self, name: &str, kind: &'s str) -> impl Iterator<Item = &'s Arc<Entry>> {
-        self.registry.of_name(name).filter(move |entry| entry.is_actor() && entry.kind() == kind)
+        self.table.of_name(name).filter(move |entry| entry.is_actor() && entry.kind() == kind)
     }
 }

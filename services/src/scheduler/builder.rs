@@ -20,7 +20,7 @@ use super::thread::{CallerRuntime, call_on};
 use super::time::{Millis, millis};
 use crate::keyed::{Fenced, FencingToken};
 use crate::registry::entry::check_name;
-use crate::registry::inner::Inner;
+use crate::registry::shared::Registry;
 use crate::services::Services;
 use crate::singleton::node_jobs::NodeSingletons;
 
@@ -54,14 +54,14 @@ impl JobSettings {
 }
 
 /// Returns the arbiter for `start_on_thread`, or `None` for the current thread.
-fn job_thread(inner: &Inner) -> Result<Option<ArbiterHandle>, JobError> {
-    let node = inner.node.upgrade().ok_or(Stopped)?;
+fn job_thread(registry: &Registry) -> Result<Option<ArbiterHandle>, JobError> {
+    let node = registry.node.upgrade().ok_or(Stopped)?;
     // Another thread would not share a paused clock.
     if is_clock_paused(&node) {
         return Ok(None);
     }
 
-    match NodeSingletons::of(inner).arbiter(&node) {
+    match NodeSingletons::of(registry).arbiter(&node) {
         Ok(arbiter) => Ok(Some(arbiter)),
         Err(error) => Err(JobError::Thread(error.to_string())),
     }
@@ -320,7 +320,7 @@ impl ScheduleBuilder<Services> {
         mut job: impl AsyncFnMut(Run) -> R + Send + 'static,
     ) -> Result<ScheduledJob, JobError> {
         self.open_progress_if_configured().await?;
-        let thread = job_thread(&self.services.inner)?;
+        let thread = job_thread(&self.services.registry)?;
 
         let runtime = CallerRuntime::current();
         let job_in_runtime = async move |run| {
@@ -353,7 +353,7 @@ impl ScheduleBuilder<Services> {
         fenced: impl FnOnce(&Services) -> Fenced + Send + 'static,
         mut job: impl AsyncFnMut(Run, FencingToken) -> R + Send + 'static,
     ) -> Result<ScheduledJob, JobError> {
-        let thread = job_thread(&self.services.inner)?;
+        let thread = job_thread(&self.services.registry)?;
 
         let runtime = CallerRuntime::current();
         let job_in_runtime = async move |run, token| {
@@ -381,7 +381,7 @@ impl ScheduleBuilder<Services> {
         }
 
         // A job that cannot be scheduled must not leave its file open.
-        task::check_available(&self.services.inner, &self.settings.name)?;
+        task::check_available(&self.services.registry, &self.settings.name)?;
         self.open_progress().await
     }
 
@@ -390,7 +390,7 @@ impl ScheduleBuilder<Services> {
         if let Some(path) = &self.progress_file {
             options = options.persist(path);
         }
-        MapStore::new(&self.services.inner, &self.settings.name, options)
+        MapStore::new(&self.services.registry, &self.settings.name, options)
     }
 
     pub(crate) async fn open_progress(&self) -> Result<(), JobError> {

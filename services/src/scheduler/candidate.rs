@@ -10,7 +10,7 @@ use crate::eligibility::{self, Standing};
 use crate::keyed::{self, Fenced, FencingToken, OnLeave};
 use crate::registry::entry::SINGLETON;
 use crate::registry::error::ServicesError;
-use crate::registry::inner::Inner;
+use crate::registry::shared::Registry;
 use crate::registry::state::State;
 use crate::services::Services;
 use crate::singleton::standby;
@@ -24,10 +24,10 @@ pub(super) enum Mode {
 }
 
 impl Mode {
-    pub(super) fn inner(&self) -> &Arc<Inner> {
+    pub(super) fn registry(&self) -> &Arc<Registry> {
         match self {
-            Self::Claim(services) => &services.inner,
-            Self::Lease(fenced) => &fenced.inner,
+            Self::Claim(services) => &services.registry,
+            Self::Lease(fenced) => &fenced.registry,
         }
     }
 
@@ -40,19 +40,19 @@ impl Mode {
     }
 
     pub(super) fn has_eligible_competitor(&self, name: &str) -> bool {
-        let state = self.inner().read();
+        let state = self.registry().read();
         let competitors = self.competitors(&state, name);
         competitors.iter().any(|node| eligibility::of(&state, node) == Eligibility::Eligible)
     }
 
     /// Returns whether this replica is ineligible for work, and a competitor is in a better state.
     pub(super) fn is_outranked(&self, name: &str) -> bool {
-        eligibility::standing(self.inner(), |state| self.competitors(state, name)) == Standing::Outranked
+        eligibility::standing(self.registry(), |state| self.competitors(state, name)) == Standing::Outranked
     }
 
     /// Waits until this replica [is outranked](Self::is_outranked).
     pub(super) async fn outranked(&self, name: &str) {
-        eligibility::outranked(self.inner(), |state| self.competitors(state, name)).await;
+        eligibility::outranked(self.registry(), |state| self.competitors(state, name)).await;
     }
 
     pub(super) fn stand_by<'m>(&'m self, name: &'m str) -> Result<Candidate<'m>, ServicesError> {

@@ -64,14 +64,14 @@ impl Services {
     ///
     /// With a lease store, the status is up to 15 s old unless this replica owns the job.
     pub fn jobs(&self) -> Vec<JobStatus> {
-        let Some(node) = self.inner.node.upgrade() else { return Vec::new() };
-        let controls = JobControls::of(&self.inner);
+        let Some(node) = self.registry.node.upgrade() else { return Vec::new() };
+        let controls = JobControls::of(&self.registry);
         let mut jobs: Vec<_> = controls.all().iter().map(|control| control.status(node.now())).collect();
 
         // A job whose thread is blocked cannot notice that it has moved.
-        let state = self.inner.read();
+        let state = self.registry.read();
         for job in &mut jobs {
-            let claim = state.registry.claim(&job.name, SINGLETON);
+            let claim = state.table.claim(&job.name, SINGLETON);
             if claim.is_some_and(|claim| claim.node != state.id) {
                 job.owner = None;
             }
@@ -122,7 +122,7 @@ impl Services {
         // The error of the latest attempt that may have taken effect. Later errors must not hide it.
         let mut uncertain_error = None;
         loop {
-            let node = self.inner.node.upgrade().filter(Cluster::is_running).ok_or(Stopped)?;
+            let node = self.registry.node.upgrade().filter(Cluster::is_running).ok_or(Stopped)?;
             let replicas = self.replicas_of(job);
             let old_replica = replicas.find_old_replica(&node);
             // An old replica would ignore the pause once it takes over the job. Other commands fail only if no
@@ -153,10 +153,10 @@ impl Services {
     }
 
     fn replicas_of(&self, job: &str) -> Replicas {
-        let state = self.inner.read();
+        let state = self.registry.read();
         let mut peers = standby::competitors(&state, job, SINGLETON);
         peers.extend(FencedCandidate::competitors(&state, job));
-        let claim_holder = state.registry.claim(job, SINGLETON).map(|claim| claim.node.clone());
+        let claim_holder = state.table.claim(job, SINGLETON).map(|claim| claim.node.clone());
         Replicas { claim_holder, peers }
     }
 
@@ -170,7 +170,7 @@ impl Services {
 
         // Without a claim, the registry does not show the owner, so all replicas are asked.
         let mut possible_owners = replicas.peers;
-        let is_scheduled_here = JobControls::of(&self.inner).get(job).is_some();
+        let is_scheduled_here = JobControls::of(&self.registry).get(job).is_some();
         if is_scheduled_here {
             possible_owners.push(node.view().local().id.clone());
         }

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use super::obstacles::Obstacles;
 use super::status::JobStatus;
 use crate::registry::extension::Extension;
-use crate::registry::inner::Inner;
+use crate::registry::shared::Registry;
 use crate::singleton::node_jobs::NodeSingletons;
 
 /// How long the owner of a job has to execute a command.
@@ -161,16 +161,16 @@ impl JobControl {
 pub(crate) struct JobControls {
     jobs: Mutex<SortedMap<Arc<str>, Weak<JobControl>>>,
     /// Set when the first job is scheduled.
-    inner: OnceLock<Weak<Inner>>,
+    registry: OnceLock<Weak<Registry>>,
 }
 
 impl Extension for JobControls {
     /// Refreshes each job's metric of why it cannot run.
     fn on_tick(&self, _: &Cluster) {
-        let Some(inner) = self.inner.get().and_then(Weak::upgrade) else { return };
-        let blocked = NodeSingletons::of(&inner).blocked();
+        let Some(registry) = self.registry.get().and_then(Weak::upgrade) else { return };
+        let blocked = NodeSingletons::of(&registry).blocked();
         for job in self.all() {
-            job.obstacles().update(&inner, &blocked);
+            job.obstacles().update(&registry, &blocked);
         }
     }
 
@@ -180,18 +180,18 @@ impl Extension for JobControls {
 }
 
 impl JobControls {
-    pub(super) fn of(inner: &Inner) -> &Self {
-        inner.extensions.get()
+    pub(super) fn of(registry: &Registry) -> &Self {
+        registry.extensions.get()
     }
 
     /// Lists a job for as long as `control` lives. With its first job, the node starts to serve commands.
-    pub(super) fn add(inner: &Arc<Inner>, node: &Cluster, name: Arc<str>, control: &Arc<JobControl>) {
-        let controls = Self::of(inner);
+    pub(super) fn add(registry: &Arc<Registry>, node: &Cluster, name: Arc<str>, control: &Arc<JobControl>) {
+        let controls = Self::of(registry);
         lock(&controls.jobs).insert(name, Arc::downgrade(control));
 
-        let is_first_job = controls.inner.set(Arc::downgrade(inner)).is_ok();
+        let is_first_job = controls.registry.set(Arc::downgrade(registry)).is_ok();
         if is_first_job {
-            serve(Arc::downgrade(inner), node);
+            serve(Arc::downgrade(registry), node);
         }
     }
 
@@ -205,9 +205,9 @@ impl JobControls {
 }
 
 /// Receives the commands on the node's thread, so that a job that blocks its thread cannot delay those of other jobs.
-fn serve(inner: Weak<Inner>, node: &Cluster) {
+fn serve(registry: Weak<Registry>, node: &Cluster) {
     let handle_command = async move |JobCommand { job, command }| {
-        let control = inner.upgrade().and_then(|inner| JobControls::of(&inner).get(&job));
+        let control = registry.upgrade().and_then(|registry| JobControls::of(&registry).get(&job));
         let Some(control) = control else { return Json(Reply::NotScheduled) };
         let reply = control.execute(command.into_inner()).await;
         Json(reply)

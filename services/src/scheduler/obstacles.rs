@@ -9,7 +9,7 @@ use actix_memberlist::metrics::ScheduleMetrics;
 
 use crate::placement::offers::{Hosting, Hosts};
 use crate::registry::entry::SINGLETON;
-use crate::registry::inner::Inner;
+use crate::registry::shared::Registry;
 
 /// How long a job may lack an owner, as it does at a start and in a handoff.
 const NO_OWNER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -62,8 +62,8 @@ impl Obstacles {
 
     /// Refreshes the observations, and publishes the current obstacle. `blocked` names the jobs whose threads are
     /// blocked on this node.
-    pub(super) fn update(&mut self, inner: &Inner, blocked: &[Box<str>]) {
-        if self.may_have_owner(inner) || is_starting_or_stopping(inner) {
+    pub(super) fn update(&mut self, registry: &Registry, blocked: &[Box<str>]) {
+        if self.may_have_owner(registry) || is_starting_or_stopping(registry) {
             self.last_owned = now();
         }
         if let Some(lease_errors) = &mut self.lease_errors {
@@ -89,9 +89,9 @@ impl Obstacles {
         }
     }
 
-    fn may_have_owner(&self, inner: &Inner) -> bool {
-        let state = inner.read();
-        if state.registry.claim(&self.name, SINGLETON).is_some() {
+    fn may_have_owner(&self, registry: &Registry) -> bool {
+        let state = registry.read();
+        if state.table.claim(&self.name, SINGLETON).is_some() {
             return true;
         }
 
@@ -101,8 +101,8 @@ impl Obstacles {
     }
 }
 
-fn is_starting_or_stopping(inner: &Inner) -> bool {
-    let Some(node) = inner.node.upgrade() else { return false };
+fn is_starting_or_stopping(registry: &Registry) -> bool {
+    let Some(node) = registry.node.upgrade() else { return false };
     is_stopping(&node) || join_health(&node) == JoinHealth::Starting
 }
 

@@ -24,7 +24,7 @@ use super::run::{Stop, StopSignal};
 use super::store::Store;
 use super::turn::{Turn, TurnEnd, Work, deadline_passes};
 use crate::registry::error::ServicesError;
-use crate::registry::inner::Inner;
+use crate::registry::shared::Registry;
 use crate::singleton::node_jobs::{Leave, NodeSingletons};
 
 /// The backoff before the task restarts after a failure.
@@ -84,7 +84,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 #[must_use = "dropping the handle unschedules the job; call `detach` to keep it"]
 pub struct ScheduledJob {
     name: Arc<str>,
-    inner: Weak<Inner>,
+    registry: Weak<Registry>,
     stop: watch::Sender<Option<Stop>>,
     is_detached: bool,
 }
@@ -110,8 +110,8 @@ impl Drop for ScheduledJob {
             return;
         }
 
-        if let Some(inner) = self.inner.upgrade() {
-            NodeSingletons::of(&inner).scheduled().remove(&self.name);
+        if let Some(registry) = self.registry.upgrade() {
+            NodeSingletons::of(&registry).scheduled().remove(&self.name);
         }
         self.stop.send_replace(Some(Stop { deadline: Some(now()) }));
     }
@@ -124,14 +124,14 @@ impl fmt::Debug for ScheduledJob {
 }
 
 /// Checks that this node can schedule a job named `name` now.
-pub(super) fn check_available(inner: &Inner, name: &Arc<str>) -> Result<(), JobError> {
-    inner.node.upgrade().filter(Cluster::is_running).ok_or(Stopped)?;
-    check_can_add(&NodeSingletons::of(inner).scheduled(), name)
+pub(super) fn check_available(registry: &Registry, name: &Arc<str>) -> Result<(), JobError> {
+    registry.node.upgrade().filter(Cluster::is_running).ok_or(Stopped)?;
+    check_can_add(&NodeSingletons::of(registry).scheduled(), name)
 }
 
 /// Adds `name` to the scheduled jobs of this node.
-fn reserve_name(inner: &Inner, name: &Arc<str>) -> Result<(), JobError> {
-    let mut scheduled = NodeSingletons::of(inner).scheduled();
+fn reserve_name(registry: &Registry, name: &Arc<str>) -> Result<(), JobError> {
+    let mut scheduled = NodeSingletons::of(registry).scheduled();
     check_can_add(&scheduled, name)?;
     scheduled.insert(name.clone());
     Ok(())
@@ -154,16 +154,16 @@ pub(super) fn start(
     store: Store,
     work: impl Work + 'static,
 ) -> Result<ScheduledJob, JobError> {
-    let inner = mode.inner();
-    let node = inner.node.upgrade().filter(Cluster::is_running).ok_or(Stopped)?;
+    let registry = mode.registry();
+    let node = registry.node.upgrade().filter(Cluster::is_running).ok_or(Stopped)?;
     let name = settings.name.clone();
-    reserve_name(inner, &name)?;
+    reserve_name(registry, &name)?;
 
     let job = Job::new(&node, settings, store);
-    JobControls::add(inner, &node, name.clone(), &job.monitor.control);
+    JobControls::add(registry, &node, name.clone(), &job.monitor.control);
 
     let (stop, unscheduled) = watch::channel(None);
-    let handle = ScheduledJob { name, inner: Arc::downgrade(inner), stop, is_detached: false };
+    let handle = ScheduledJob { name, registry: Arc::downgrade(registry), stop, is_detached: false };
     let task = Task { job, mode, unscheduled };
     #[expect(clippy::disallowed_methods, reason = "this task catches its own panics")]
     actix::spawn(task.supervise(work));
@@ -246,14 +246,14 @@ impl Task {
     fn is_name_reused(&self) -> bool {
         // Only dropping the handle sets a deadline.
         let is_handle_dropped = self.unscheduled.borrow().is_some_and(|stop| stop.deadline.is_some());
-        let singletons = NodeSingletons::of(self.mode.inner());
+        let singletons = NodeSingletons::of(self.mode.registry());
         is_handle_dropped && singletons.scheduled().contains(&self.job.settings.name)
     }
 
     /// Competes for ownership of the job and runs the job while this replica owns it. Returns when the job is
     /// unscheduled.
     async fn run(&self, work: &mut impl Work) -> Result<(), Fault> {
-        let singletons = NodeSingletons::of(self.mode.inner());
+        let singletons = NodeSingletons::of(self.mode.registry());
         let opened = self.unless_unscheduled(self.job.store.open()).await;
         if let Some(Err(error)) = opened {
             return Err(Fault::Other(error));

@@ -45,9 +45,9 @@ impl Services {
         name: &str,
         actor: impl Into<Recipient<M>>,
     ) -> Result<Registration, ServicesError> {
-        let ActorHooks { is_connected, serve } = ActorHooks::new(&self.inner, name, actor.into())?;
+        let ActorHooks { is_connected, serve } = ActorHooks::new(&self.registry, name, actor.into())?;
         let key = (name.into(), M::KIND.into());
-        Registration::claim(&self.inner, key, is_connected, self.needs_majority, serve)
+        Registration::claim(&self.registry, key, is_connected, self.needs_majority, serve)
     }
 
     /// Returns a handle to the same registry. Claims made through the returned handle require a quorum.
@@ -61,6 +61,6 @@ impl Services {
     #[must_use]
     #[doc(alias = "quorum")]
     pub fn by_majority(&self) -> Self {
-        Self { inner: self.inner.clone(), needs_majority: true }
+        Self { registry: self.registry.clone(), needs_majority: true }
     }
 }

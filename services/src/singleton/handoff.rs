@@ -22,9 +22,9 @@ use super::watchdog::MAX_BLOCKED_SECONDS;
 use crate::eligibility::{self, Standing};
 use crate::registry::claims::{ClaimKey, key_of};
 use crate::registry::entry::Ended;
-use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
 use crate::registry::registration_state::RegistrationState;
+use crate::registry::shared::Registry;
 
 /// The name accepts no messages during a move, so a stuck holder must not keep it forever.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(MAX_BLOCKED_SECONDS as u64);
@@ -34,15 +34,16 @@ const RELEASE_DELAY: Duration = Duration::from_millis(100);
 
 /// The task that moves one claim. It runs on the node's thread.
 pub(super) struct Handoff {
-    inner: Arc<Inner>,
+    registry: Arc<Registry>,
     key: ClaimKey,
     claim: Arc<RegistrationState>,
 }
 
 impl Handoff {
-    pub(super) fn spawn(inner: &Arc<Inner>, claim: &Registration) -> Result<(), Stopped> {
-        let handoff = Self { inner: inner.clone(), key: key_of(&claim.entry), claim: claim.state.clone() };
-        let node = inner.node.upgrade().ok_or(Stopped)?;
+    pub(super) fn spawn(registry: &Arc<Registry>, claim: &Registration) -> Result<(), Stopped> {
+        let handoff =
+            Self { registry: registry.clone(), key: key_of(&claim.entry), claim: claim.state.clone() };
+        let node = registry.node.upgrade().ok_or(Stopped)?;
         node.spawn(handoff.run())
     }
 
@@ -52,16 +53,16 @@ impl Handoff {
             _ = self.claim.ended() => return,
             delays_leave = self.until_move_begins() => delays_leave,
         };
-        let Some((entry, handler)) = self.inner.close_handler(self.claim.number.load(Relaxed)) else {
+        let Some((entry, handler)) = self.registry.close_handler(self.claim.number.load(Relaxed)) else {
             return;
         };
 
         let is_late = tokio::select! {
             biased;
-            _ = self.inner.ended(&entry) => false,
+            _ = self.registry.ended(&entry) => false,
             result = timeout(MOVE_TIMEOUT, self.let_holder_finish(&handler)) => result.is_err(),
         };
-        self.inner.end(self.claim.number.load(Relaxed), Ended::Replaced);
+        self.registry.end(self.claim.number.load(Relaxed), Ended::Replaced);
         if self.claim.has_lost_claim() {
             handler.cancel();
         }
@@ -79,10 +80,10 @@ impl Handoff {
     /// Waits until the name should move, and the application awaits the end of the claim. Returns a guard for which a
     /// leave waits.
     async fn until_move_begins(&self) -> watch::Receiver<()> {
-        let singletons = NodeSingletons::of(&self.inner);
+        let singletons = NodeSingletons::of(&self.registry);
         let mut leave = singletons.leave.subscribe();
         let mut refusal = singletons.refusal.subscribe();
-        let mut standing_changes = eligibility::changes(&self.inner);
+        let mut standing_changes = eligibility::changes(&self.registry);
 
         loop {
             // A leave that begins during this wait continues once the holder has had its chance to respond.
@@ -103,8 +104,8 @@ impl Handoff {
 
     fn should_move(&self) -> bool {
         let (name, kind) = &self.key;
-        let standing = eligibility::standing(&self.inner, |state| competitors(state, name, kind));
-        let Some(node) = self.inner.node.upgrade() else { return false };
+        let standing = eligibility::standing(&self.registry, |state| competitors(state, name, kind));
+        let Some(node) = self.registry.node.upgrade() else { return false };
 
         // Any peer may be a successor, because an ineligible standby has no registry entry. Without peers, the name
         // stays for the work that the leaving node still has to finish.
@@ -118,7 +119,7 @@ impl Handoff {
     }
 
     fn is_leaving(&self) -> bool {
-        self.inner.node.upgrade().is_some_and(|node| NodeSingletons::of(&self.inner).is_leaving(&node))
+        self.registry.node.upgrade().is_some_and(|node| NodeSingletons::of(&self.registry).is_leaving(&node))
     }
 
     async fn let_holder_finish(&self, handler: &ClosingHandler) {

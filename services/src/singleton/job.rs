@@ -20,8 +20,8 @@ use super::watchdog::Watchdog;
 use crate::eligibility::outranked;
 use crate::registry::entry::{Ended, SINGLETON, check_name};
 use crate::registry::error::ServicesError;
-use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
+use crate::registry::shared::Registry;
 use crate::services::{ActorHooks, Services};
 
 /// The backoff after a singleton has panicked. The node waits this long before it tries to claim the
@@ -92,21 +92,21 @@ impl Services {
         name: &str,
         mut work: impl AsyncFnMut() -> T,
     ) -> Result<T, ServicesError> {
-        let mut runs = SingletonRuns::new(&self.inner, name)?;
+        let mut runs = SingletonRuns::new(&self.registry, name)?;
         let mut delay = Duration::ZERO;
         loop {
             // Subscribe before the wait, so that a leave that begins just as the claim arrives is not missed.
-            let mut leave = NodeSingletons::of(&self.inner).leave.subscribe();
+            let mut leave = NodeSingletons::of(&self.registry).leave.subscribe();
             let claim = self.wait_for_singleton(name, delay).await?;
             // A graceful leave waits until this guard is dropped, which happens after the future is dropped.
-            let _running = NodeSingletons::of(&self.inner).running.subscribe();
+            let _running = NodeSingletons::of(&self.registry).running.subscribe();
 
             // Without the box, the layers around the future would multiply its size and overflow the stack.
             let singleton = async { Box::pin(work()).await };
             let outcome = tokio::select! {
                 biased;
                 _ = leave.changed() => None,
-                () = outranked(&self.inner, |state| competitors(state, name, SINGLETON)) => None,
+                () = outranked(&self.registry, |state| competitors(state, name, SINGLETON)) => None,
                 outcome = self.while_held(&claim, runs.run(singleton)) => outcome?,
             };
 
@@ -125,8 +125,8 @@ impl Services {
         name: &str,
         delay: Duration,
     ) -> Result<SingletonClaim, ServicesError> {
-        let watchdog = Arc::new(Watchdog::new(&self.inner, name));
-        NodeSingletons::of(&self.inner).add_watchdog(&watchdog);
+        let watchdog = Arc::new(Watchdog::new(&self.registry, name));
+        NodeSingletons::of(&self.registry).add_watchdog(&watchdog);
 
         // The node's thread starts the watchdog, because the caller may be blocked before it receives the claim.
         let start_watchdog = {
@@ -151,7 +151,7 @@ impl Services {
         claim: &SingletonClaim,
         singleton: impl Future<Output = T>,
     ) -> Result<Option<T>, Stopped> {
-        let mut refusal = NodeSingletons::of(&self.inner).refusal.subscribe();
+        let mut refusal = NodeSingletons::of(&self.registry).refusal.subscribe();
         tokio::select! {
             biased;
             reason = claim.registration.ended() => match reason {
@@ -170,10 +170,10 @@ impl Services {
     async fn while_up_to_date<T>(&self, singleton: impl Future<Output = T>) -> T {
         let mut singleton = pin!(singleton);
         poll_fn(|cx| {
-            if self.inner.is_up_to_date() {
+            if self.registry.is_up_to_date() {
                 return singleton.as_mut().poll(cx);
             }
-            NodeSingletons::of(&self.inner).wake_at_next_tick(cx.waker());
+            NodeSingletons::of(&self.registry).wake_at_next_tick(cx.waker());
             Poll::Pending
         })
         .await
@@ -189,9 +189,9 @@ pub(crate) struct SingletonRuns {
 }
 
 impl SingletonRuns {
-    pub(crate) fn new(inner: &Inner, name: &str) -> Result<Self, ServicesError> {
+    pub(crate) fn new(registry: &Registry, name: &str) -> Result<Self, ServicesError> {
         check_name(name).map_err(|reason| ServicesError::text(name, reason))?;
-        let node = inner.node.upgrade().ok_or(Stopped)?;
+        let node = registry.node.upgrade().ok_or(Stopped)?;
 
         let counter = RunCounter::new(&node, name);
         let node_id = node.view().local().id.clone();

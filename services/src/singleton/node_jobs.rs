@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::time::timeout_at;
 
 use crate::registry::extension::Extension;
-use crate::registry::inner::Inner;
+use crate::registry::shared::Registry;
 use crate::singleton::watchdog::{RunInProgress, Watchdog};
 
 /// A leave counts as cancelled when its deadline has passed by the leave's own duration plus this margin.
@@ -56,8 +56,8 @@ pub(crate) struct NodeSingletons {
 }
 
 impl NodeSingletons {
-    pub(crate) fn of(inner: &Inner) -> &Self {
-        inner.extensions.get()
+    pub(crate) fn of(registry: &Registry) -> &Self {
+        registry.extensions.get()
     }
 
     /// Returns the arbiter for scheduled jobs that are started outside an actix system. Its thread ends with

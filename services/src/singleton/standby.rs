@@ -90,20 +90,20 @@ impl Services {
         name: &str,
         actor: impl Into<Recipient<M>>,
     ) -> Result<Registration, ServicesError> {
-        let hooks = ActorHooks::new(&self.inner, name, actor.into())?;
+        let hooks = ActorHooks::new(&self.registry, name, actor.into())?;
         let key = (name.into(), M::KIND.into());
         let claim = self.wait_for_claim(key, hooks, Duration::ZERO).await?;
 
-        Handoff::spawn(&self.inner, &claim)?;
+        Handoff::spawn(&self.registry, &claim)?;
         Ok(claim)
     }
 
     /// Returns the nodes that are waiting as standbys to claim `name`, in the order in which they would take
     /// over. A replica is not listed while it leaves the name to a better replica.
     pub fn standing_by(&self, name: &str) -> Vec<NodeId> {
-        let Some(node) = self.inner.node.upgrade() else { return Vec::new() };
+        let Some(node) = self.registry.node.upgrade() else { return Vec::new() };
         let view = node.view();
-        let state = self.inner.read();
+        let state = self.registry.read();
 
         let mut line: Vec<_> = standbys(&state, name).collect();
         line.sort_by_key(|entry| rank(entry, &view));
@@ -162,7 +162,7 @@ struct Standby {
 impl Standby {
     /// Starts waiting after `delay`, and sends the claim to `reply`. The wait ends early if `reply` is closed.
     fn spawn(self, delay: Duration, mut reply: oneshot::Sender<ClaimResult>) -> Result<(), Stopped> {
-        let node = self.services.inner.node.upgrade().ok_or(Stopped)?;
+        let node = self.services.registry.node.upgrade().ok_or(Stopped)?;
         node.spawn(async move {
             let delayed_claim = async {
                 if !delay.is_zero() {
@@ -187,19 +187,19 @@ impl Standby {
     /// The standby leaves the line while its node may not claim, its replica is outranked, or its caller is blocked.
     /// It then enters the line like a new standby, so its timer starts again.
     async fn claim_in_turn(self) -> ClaimResult {
-        let inner = &self.services.inner;
+        let registry = &self.services.registry;
         let (name, _) = &self.key;
         check_name(name).map_err(|reason| ServicesError::text(name, reason))?;
 
         // Setting this registration to `None` leaves the line, so that the next standby does not wait for this node.
         let mut place_in_line = None;
         let mut gate = JoinGate::default();
-        let notifier = inner.write().claim_notifier(&self.key);
+        let notifier = registry.write().claim_notifier(&self.key);
 
-        let is_alone = inner.read().registry.member_count() <= 1;
+        let is_alone = registry.read().table.member_count() <= 1;
         // Until the peers know of this standby, one of them may assume that it is first in line.
         let mut timer = TurnTimer::new(if is_alone { Duration::ZERO } else { SETTLING_TIME });
-        let mut standing_changes = eligibility::changes(inner);
+        let mut standing_changes = eligibility::changes(registry);
 
         loop {
             // Listen before the checks, so that no change is missed.
@@ -229,7 +229,7 @@ impl Standby {
             };
             let position = self.position_in_line(&place.entry())?;
             // Replicas that start together can complete their registries before they meet the holder.
-            if position.is_some() && timer.is_new() && inner.read().registry.may_lack_entries() {
+            if position.is_some() && timer.is_new() && registry.read().table.may_lack_entries() {
                 timer.restart_turns();
                 sleep(JOIN_CHECK_INTERVAL).await;
                 continue;
@@ -256,9 +256,9 @@ impl Standby {
 
     /// Returns whether the node has joined the cluster, and is not leaving.
     fn may_node_claim(&self, gate: &mut JoinGate) -> Result<bool, Stopped> {
-        let inner = &self.services.inner;
-        let node = inner.node.upgrade().filter(Cluster::is_running).ok_or(Stopped)?;
-        if NodeSingletons::of(inner).is_leaving(&node) {
+        let registry = &self.services.registry;
+        let node = registry.node.upgrade().filter(Cluster::is_running).ok_or(Stopped)?;
+        if NodeSingletons::of(registry).is_leaving(&node) {
             return Ok(false);
         }
 
@@ -269,7 +269,7 @@ impl Standby {
     /// Returns whether this replica is ineligible for work, and a competitor is in a better state.
     fn is_outranked(&self) -> bool {
         let (name, kind) = &self.key;
-        eligibility::standing(&self.services.inner, |state| competitors(state, name, kind))
+        eligibility::standing(&self.services.registry, |state| competitors(state, name, kind))
             == Standing::Outranked
     }
 
@@ -278,16 +278,16 @@ impl Standby {
         let (name, kind) = self.key.clone();
         let record = Record { name, kind: STANDBY.into(), label: Some(kind), role: Role::Hub };
         let is_connected = self.hooks.is_connected.clone();
-        Registration::register_shared(&self.services.inner, record, is_connected, None, |_, _| Ok(None))
+        Registration::register_shared(&self.services.registry, record, is_connected, None, |_, _| Ok(None))
     }
 
     /// Returns the number of standbys that are ahead of `local_entry`, which is the entry of this standby.
     /// Returns `None` while the name is claimed.
     fn position_in_line(&self, local_entry: &Entry) -> Result<Option<u32>, Stopped> {
-        let inner = &self.services.inner;
-        let node = inner.node.upgrade().ok_or(Stopped)?;
+        let registry = &self.services.registry;
+        let node = registry.node.upgrade().ok_or(Stopped)?;
         let view = node.view();
-        let state = inner.read();
+        let state = registry.read();
         if state.is_closed {
             return Err(Stopped);
         }
@@ -310,7 +310,7 @@ impl Standby {
     /// Claims the name. Returns `None` after a temporary error.
     fn try_claim(&self) -> Result<Option<Registration>, ServicesError> {
         let claim = Registration::claim(
-            &self.services.inner,
+            &self.services.registry,
             self.key.clone(),
             self.hooks.is_connected.clone(),
             self.services.needs_majority,
@@ -382,14 +382,14 @@ async fn wait_for_next_check(
 /// Returns the other nodes that have claimed a name and KIND, or wait to claim them.
 pub(crate) fn competitors(state: &State, name: &str, kind: &str) -> Vec<NodeId> {
     let waiting = standbys(state, name).filter(|entry| entry.label() == kind);
-    let holder = state.registry.claim(name, kind);
+    let holder = state.table.claim(name, kind);
     let nodes = waiting.chain(holder).map(|entry| &entry.node);
     nodes.filter(|node| **node != state.id).cloned().collect()
 }
 
 /// Returns the entries of the standbys for a name.
 fn standbys<'s>(state: &'s State, name: &str) -> impl Iterator<Item = &'s Arc<Entry>> {
-    state.registry.of_name(name).filter(|entry| entry.kind() == STANDBY)
+    state.table.of_name(name).filter(|entry| entry.kind() == STANDBY)
 }
 
 /// The sort key of a standby. The fields are compared in order, and the lowest rank is first in line.

@@ -20,7 +20,7 @@ use actix_memberlist::Cluster;
 use actix_memberlist::internal::{DRAIN_TAG, lock};
 
 use crate::registry::entry::Ended;
-use crate::registry::inner::Inner;
+use crate::registry::shared::Registry;
 
 /// The watchdog counts the registry's ticks instead of reading a clock, so that a pause of the whole process does not
 /// look like a blocked thread.
@@ -40,7 +40,7 @@ pub(super) const MAX_BLOCKED_SECONDS: u32 = 30;
 const MOVE_AFTER_TICKS: u32 = MAX_BLOCKED_SECONDS * TICKS_PER_SECOND;
 
 pub(super) struct Watchdog {
-    inner: Weak<Inner>,
+    registry: Weak<Registry>,
     name: Box<str>,
     state: Mutex<Activity>,
 }
@@ -69,8 +69,8 @@ impl Drop for RunInProgress {
 }
 
 impl Watchdog {
-    pub(super) fn new(inner: &Arc<Inner>, name: &str) -> Self {
-        Self { inner: Arc::downgrade(inner), name: name.into(), state: Mutex::default() }
+    pub(super) fn new(registry: &Arc<Registry>, name: &str) -> Self {
+        Self { registry: Arc::downgrade(registry), name: name.into(), state: Mutex::default() }
     }
 
     pub(super) fn set_claim(&self, number: u64) {
@@ -143,9 +143,9 @@ impl Watchdog {
         let node = view.local().name();
         let name = &*self.name;
         if let Some(number) = claim_to_end
-            && let Some(inner) = self.inner.upgrade()
+            && let Some(registry) = self.registry.upgrade()
         {
-            inner.end(number, Ended::Stopped);
+            registry.end(number, Ended::Stopped);
             tracing::error!(%node, name, "the thread of a job is blocked; leaving the job to other nodes");
         } else if ticks == MOVE_AFTER_TICKS && !may_move {
             tracing::warn!(
@@ -170,7 +170,7 @@ mod tests {
     fn singleton_keeps_its_claim_while_its_own_code_blocks_and_is_not_polled_after_losing_it() {
         TestCluster::run(1, async |cluster| {
             cluster.start(2, async |_| ()).await;
-            let watchdog = Watchdog { inner: Weak::new(), name: "job".into(), state: Mutex::default() };
+            let watchdog = Watchdog { registry: Weak::new(), name: "job".into(), state: Mutex::default() };
             let block = || {
                 for _ in 0..MOVE_AFTER_TICKS {
                     watchdog.tick(&cluster.node(1));

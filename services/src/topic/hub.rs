@@ -25,7 +25,7 @@ use super::publication::{Position, Publication};
 use super::sequence::SequenceState;
 use super::subscriber::{Event, Subscriber, TopicEvent, replay};
 use crate::registry::entry::RETAINS;
-use crate::registry::inner::Inner;
+use crate::registry::shared::Registry;
 
 /// A hub merges replays only if the first one begins this soon after the hub has opened. A later notice comes from a
 /// publisher that has only begun to retain messages.
@@ -44,7 +44,7 @@ pub(super) struct Hub<M: Send + Sync + 'static> {
     state: Mutex<State<M>>,
     pub(super) fan_out: Arc<FanOut<M>>,
     topic: TopicKey,
-    services: Weak<Inner>,
+    services: Weak<Registry>,
 }
 
 struct State<M> {
@@ -73,7 +73,7 @@ struct Arrival<M> {
 impl<M: PeerMessage + Sync> Hub<M> {
     /// `kept_bytes` is the total size of the messages that the node's hubs retain.
     pub(super) fn new(
-        inner: &Arc<Inner>,
+        registry: &Arc<Registry>,
         topic: TopicKey,
         fan_out: FanOut<M>,
         kept_bytes: Arc<AtomicUsize>,
@@ -84,7 +84,12 @@ impl<M: PeerMessage + Sync> Hub<M> {
             opened_at: Some(now()),
             merge: None,
         };
-        Self { state: Mutex::new(state), fan_out: Arc::new(fan_out), topic, services: Arc::downgrade(inner) }
+        Self {
+            state: Mutex::new(state),
+            fan_out: Arc::new(fan_out),
+            topic,
+            services: Arc::downgrade(registry),
+        }
     }
 
     /// Adds a subscriber, and sends it the retained messages.
@@ -150,9 +155,9 @@ impl<M: PeerMessage + Sync> Hub<M> {
         publication: &Publication<M>,
     ) -> &'a mut SequenceState {
         if let Some(services) = self.services.upgrade() {
-            let registry = &services.read().registry;
-            state.sequences.retain(|node, _| registry.knows(node));
-            state.kept.retain_publishers(|node| registry.knows(node));
+            let table = &services.read().table;
+            state.sequences.retain(|node, _| table.knows(node));
+            state.kept.retain_publishers(|node| table.knows(node));
         }
 
         let position = publication.position();
@@ -231,7 +236,7 @@ impl<M: PeerMessage + Sync> Hub<M> {
 
         let state = services.read();
         // Each node that retains messages for any topic has marked itself with this registry entry.
-        let marks = state.registry.of_name(RETAINS).filter(|mark| !mark.is_unreachable());
+        let marks = state.table.of_name(RETAINS).filter(|mark| !mark.is_unreachable());
         let publishers: Vec<NodeId> = marks.map(|mark| mark.node.clone()).collect();
         drop(state);
         if publishers.iter().all(|publisher| publisher == first_publisher) {

@@ -22,8 +22,8 @@ use actix_memberlist::{PeerMessage, SendError};
 
 use crate::registry::entry::{Entry, Record, Role, check_name};
 use crate::registry::error::ServicesError;
-use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
+use crate::registry::shared::Registry;
 use crate::services::Services;
 
 mod backlog;
@@ -66,7 +66,7 @@ pub(crate) type TopicKey = (Arc<str>, &'static str);
 /// [`Services::topic`](crate::Services::topic).
 #[doc(alias = "pubsub")]
 pub struct Topic<M> {
-    inner: Arc<Inner>,
+    registry: Arc<Registry>,
     name: Arc<str>,
     /// This node's publisher for the topic, created by the first call to `publish` or `keep_last`.
     publisher: OnceLock<Arc<Publisher>>,
@@ -76,7 +76,7 @@ pub struct Topic<M> {
 impl<M> Clone for Topic<M> {
     fn clone(&self) -> Self {
         Self {
-            inner: self.inner.clone(),
+            registry: self.registry.clone(),
             name: self.name.clone(),
             publisher: self.publisher.clone(),
             _publishes: PhantomData,
@@ -99,7 +99,7 @@ impl Services {
     /// name, subscribing fails, and publishing has no effect and warns once for each message type.
     pub fn topic<M: PeerMessage + Sync>(&self, name: &str) -> Topic<M> {
         Topic {
-            inner: self.inner.clone(),
+            registry: self.registry.clone(),
             name: name.into(),
             publisher: OnceLock::new(),
             _publishes: PhantomData,
@@ -153,20 +153,22 @@ impl<M: PeerMessage + Sync> Topic<M> {
     ) -> Result<Registration, ServicesError> {
         check_topic_name(&self.name).map_err(|reason| ServicesError::text(&self.name, reason))?;
         let recipient = to.into();
-        let unsubscribe = node_topics::subscribe(&self.inner, self.key(), recipient.clone())?;
+        let unsubscribe = node_topics::subscribe(&self.registry, self.key(), recipient.clone())?;
 
         let label = if label.is_empty() { None } else { Some(label.into()) };
         let record = Record { name: self.name.clone(), kind: M::KIND.into(), label, role: Role::Subscriber };
         let is_connected = Arc::new(move || recipient.connected());
         // The subscriber gets its messages from the hub, so its own entry needs no handler.
-        Registration::register_shared(&self.inner, record, is_connected, Some(unsubscribe), |_, _| Ok(None))
+        Registration::register_shared(&self.registry, record, is_connected, Some(unsubscribe), |_, _| {
+            Ok(None)
+        })
     }
 
     /// Returns the subscribers on all nodes. Use [`Entry::is_unreachable`] to find the subscribers that are
     /// currently unreachable.
     pub fn presence(&self) -> Vec<Arc<Entry>> {
-        let state = self.inner.read();
-        let entries = state.registry.all_of_name(&self.name);
+        let state = self.registry.read();
+        let entries = state.table.all_of_name(&self.name);
         entries.filter(|entry| entry.is_subscriber() && entry.kind() == M::KIND).cloned().collect()
     }
 
@@ -189,12 +191,12 @@ impl<M: PeerMessage + Sync> Topic<M> {
     #[doc(alias = "retain", alias = "replay")]
     pub fn keep_last(self, count: usize) -> Self {
         if count > 0 {
-            node_topics::mark_as_retaining(&self.inner);
+            node_topics::mark_as_retaining(&self.registry);
         }
 
         let publisher = self.publisher();
         let must_notify_hubs = publisher.keep_last(count);
-        if must_notify_hubs && let Some(node) = self.inner.node.upgrade() {
+        if must_notify_hubs && let Some(node) = self.registry.node.upgrade() {
             sync_hubs(publisher, &node);
         }
         self
@@ -204,19 +206,19 @@ impl<M: PeerMessage + Sync> Topic<M> {
         self.publisher.get_or_init(|| {
             self.warn_if_name_is_invalid();
 
-            let node = self.inner.node.upgrade();
+            let node = self.registry.node.upgrade();
             let counters = || match &node {
                 Some(node) => topic_counters(node, M::KIND),
                 None => Arc::default(),
             };
-            NodeTopics::of(&self.inner).publishers().open::<M>(self.key(), counters)
+            NodeTopics::of(&self.registry).publishers().open::<M>(self.key(), counters)
         })
     }
 
     /// Warns only once for each type, because names can come from outside input.
     fn warn_if_name_is_invalid(&self) {
         let Err(reason) = check_topic_name(&self.name) else { return };
-        let is_first = lock(&NodeTopics::of(&self.inner).misnamed_kinds).insert(M::KIND);
+        let is_first = lock(&NodeTopics::of(&self.registry).misnamed_kinds).insert(M::KIND);
         if is_first {
             let error = ServicesError::text(&self.name, reason);
             tracing::warn!(kind = M::KIND, %error, "this topic cannot have subscribers, so its messages are lost");
@@ -257,7 +259,7 @@ impl<M: PeerMessage + Sync> Topic<M> {
                 return Err(SendError::TooLarge { len: message.len(), max: MAX_PUBLISHED });
             }
             let publisher = self.publisher();
-            let node = self.inner.node.upgrade().ok_or(SendError::Stopped)?;
+            let node = self.registry.node.upgrade().ok_or(SendError::Stopped)?;
             publisher.publish(&node, message)
         })?
     }

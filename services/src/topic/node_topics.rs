@@ -26,9 +26,9 @@ use super::subscriber::{Subscriber, TopicEvent};
 use crate::registry::entry::{Ended, RETAINS, Record, Role};
 use crate::registry::error::ServicesError;
 use crate::registry::extension::Extension;
-use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
 use crate::registry::replica::{Event, Transition};
+use crate::registry::shared::Registry;
 
 /// The minimum time between two warnings about slow subscribers.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
@@ -96,8 +96,8 @@ pub(super) struct OpenHub {
 }
 
 impl NodeTopics {
-    pub(super) fn of(inner: &Inner) -> &Self {
-        inner.extensions.get()
+    pub(super) fn of(registry: &Registry) -> &Self {
+        registry.extensions.get()
     }
 
     pub(super) fn hubs(&self) -> MutexGuard<'_, Hubs> {
@@ -161,49 +161,49 @@ impl Extension for NodeTopics {
 
 /// Adds a subscriber to the local hub, opening the hub if necessary. Returns a function that removes the subscriber.
 pub(super) fn subscribe<M: PeerMessage + Sync>(
-    inner: &Arc<Inner>,
+    registry: &Arc<Registry>,
     key: TopicKey,
     recipient: Recipient<TopicEvent<M>>,
 ) -> Result<Box<dyn FnOnce() + Send + Sync>, ServicesError> {
-    inner.check_type::<M>()?;
+    registry.check_type::<M>()?;
 
-    let mut hubs = NodeTopics::of(inner).hubs();
+    let mut hubs = NodeTopics::of(registry).hubs();
     let open_hub = hubs.get::<M>(&key);
     let is_new = open_hub.is_none();
     let hub = match open_hub {
         Some(hub) => hub,
-        None => hubs.create(inner, &key)?,
+        None => hubs.create(registry, &key)?,
     };
 
     // Add the subscriber first, because a message may arrive as soon as the hub is registered.
     let subscriber = hub.add_subscriber(recipient);
     if is_new {
-        let registered = register_hub(inner, &key, &hub)?;
+        let registered = register_hub(registry, &key, &hub)?;
         hubs.open.insert(HubKey::of::<M>(&key), registered);
     }
 
-    let inner = Arc::downgrade(inner);
-    Ok(Box::new(move || unsubscribe(&subscriber, &inner, &hub, &key)))
+    let registry = Arc::downgrade(registry);
+    Ok(Box::new(move || unsubscribe(&subscriber, &registry, &hub, &key)))
 }
 
 /// Removes a subscriber from its hub, and closes the hub if that was the last subscriber.
 fn unsubscribe<M: PeerMessage + Sync>(
     subscriber: &Subscriber<M>,
-    inner: &Weak<Inner>,
+    registry: &Weak<Registry>,
     hub: &Hub<M>,
     key: &TopicKey,
 ) {
     // Dropping an actor's address may run application code, so the address outlives the lock.
     let _address = subscriber.cancel();
-    let Some(inner) = inner.upgrade() else { return };
+    let Some(registry) = registry.upgrade() else { return };
 
-    let mut hubs = NodeTopics::of(&inner).hubs();
+    let mut hubs = NodeTopics::of(&registry).hubs();
     let was_last = hub.fan_out.remove(subscriber);
     let closed_hub = if was_last { hubs.open.remove(&HubKey::of::<M>(key)) } else { None };
     drop(hubs);
 
     if let Some(closed_hub) = closed_hub {
-        inner.end(closed_hub.number, Ended::Stopped);
+        registry.end(closed_hub.number, Ended::Stopped);
     }
 }
 
@@ -217,19 +217,19 @@ impl Hubs {
     /// Creates a hub, which is not open until it is [registered](register_hub).
     fn create<M: PeerMessage + Sync>(
         &self,
-        inner: &Arc<Inner>,
+        registry: &Arc<Registry>,
         key: &TopicKey,
     ) -> Result<Arc<Hub<M>>, Stopped> {
         let (name, _) = key;
-        let counters = topic_counters(&inner.node.upgrade().ok_or(Stopped)?, M::KIND);
-        let fan_out = FanOut::new(inner.node.clone(), name.clone(), counters, self.warnings.clone());
-        Ok(Arc::new(Hub::new(inner, key.clone(), fan_out, self.kept_bytes.clone())))
+        let counters = topic_counters(&registry.node.upgrade().ok_or(Stopped)?, M::KIND);
+        let fan_out = FanOut::new(registry.node.clone(), name.clone(), counters, self.warnings.clone());
+        Ok(Arc::new(Hub::new(registry, key.clone(), fan_out, self.kept_bytes.clone())))
     }
 }
 
 /// Installs the message handlers of a hub, and adds its entry to the registry.
 fn register_hub<M: PeerMessage + Sync>(
-    inner: &Arc<Inner>,
+    registry: &Arc<Registry>,
     key: &TopicKey,
     hub: &Arc<Hub<M>>,
 ) -> Result<OpenHub, ServicesError> {
@@ -256,7 +256,7 @@ fn register_hub<M: PeerMessage + Sync>(
 
     // A hub has no actor that could stop. `unsubscribe` ends its registration.
     let is_connected = Arc::new(|| true);
-    let registration = Registration::register_shared(inner, record, is_connected, None, install_handlers)?;
+    let registration = Registration::register_shared(registry, record, is_connected, None, install_handlers)?;
 
     let number = registration.number();
     registration.detach();
@@ -264,8 +264,8 @@ fn register_hub<M: PeerMessage + Sync>(
 }
 
 /// Announces that this node retains messages, so that new hubs wait for its replays.
-pub(super) fn mark_as_retaining(inner: &Arc<Inner>) {
-    let is_marked = &NodeTopics::of(inner).is_marked_as_retaining;
+pub(super) fn mark_as_retaining(registry: &Arc<Registry>) {
+    let is_marked = &NodeTopics::of(registry).is_marked_as_retaining;
     let was_marked = is_marked.swap(true, Relaxed);
     if was_marked {
         return;
@@ -274,7 +274,7 @@ pub(super) fn mark_as_retaining(inner: &Arc<Inner>) {
     // The entry has no actor that could stop, and it receives no messages.
     let record = Record { name: RETAINS.into(), kind: RETAINS.into(), label: None, role: Role::Hub };
     let is_connected = Arc::new(|| true);
-    match Registration::register_shared(inner, record, is_connected, None, |_, _| Ok(None)) {
+    match Registration::register_shared(registry, record, is_connected, None, |_, _| Ok(None)) {
         Ok(registration) => registration.detach(),
         // The next call tries again.
         Err(_) => is_marked.store(false, Relaxed),

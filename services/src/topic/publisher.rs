@@ -24,7 +24,7 @@ use super::publication::{
 use super::reach::{Missed, Published};
 use super::recent::Recent;
 use crate::registry::entry::Entry;
-use crate::registry::replica::Registry;
+use crate::registry::replica::EntryTable;
 
 /// The number of messages whose ages are reported in addition to the retained messages. They may have been published
 /// after the hub opened.
@@ -130,9 +130,9 @@ impl PublisherState {
     }
 
     /// Drops the hubs of dead nodes whose entries the registry has discarded.
-    pub(super) fn forget_unregistered_hubs(&mut self, registry: &Registry) {
+    pub(super) fn forget_unregistered_hubs(&mut self, table: &EntryTable) {
         self.destinations.retain(|destination| {
-            destination.is_present || registry.get(&destination.node, destination.hub_number).is_some()
+            destination.is_present || table.get(&destination.node, destination.hub_number).is_some()
         });
     }
 

@@ -18,7 +18,7 @@ use super::kept::RETAINS_LABEL;
 use super::publisher::{Discovery, Publisher};
 use super::recent::MAX_TOTAL_BYTES;
 use crate::registry::entry::{Ended, Entry};
-use crate::registry::replica::{Event, Registry};
+use crate::registry::replica::{EntryTable, Event};
 
 /// Cleanup work is measured in visits to a topic. Dropping this many messages takes about as long as one visit.
 const MESSAGES_PER_VISIT: usize = 32;
@@ -171,7 +171,7 @@ impl Publishers {
     /// `on_buffered` gets each topic that still has messages, with the time of its last message.
     pub(super) fn forget_unused(
         &mut self,
-        registry: &Registry,
+        table: &EntryTable,
         after: Option<TopicKey>,
         max_visits: usize,
         mut on_buffered: impl FnMut(&TopicKey, Instant),
@@ -184,7 +184,7 @@ impl Publishers {
 
         for (key, publisher) in self.by_topic.range((start, Unbounded)) {
             let mut state = publisher.lock();
-            state.forget_unregistered_hubs(registry);
+            state.forget_unregistered_hubs(table);
             let affected_messages = state.forget_old_messages(now);
 
             if let Some(last_time) = state.recent.last_time() {

@@ -25,7 +25,7 @@ pub struct TopicStats {
 impl Services {
     /// Returns statistics for the topics that have subscribers on this node, ordered by name and `KIND`.
     pub fn topics(&self) -> Vec<TopicStats> {
-        let hubs = NodeTopics::of(&self.inner).hubs();
+        let hubs = NodeTopics::of(&self.registry).hubs();
         let open_hubs: Vec<_> =
             hubs.open.iter().map(|(key, open)| (key.topic.clone(), open.hub.clone())).collect();
         drop(hubs);

@@ -30,7 +30,7 @@ use super::merge::{Ages, GetAges, wall_clock};
 use super::node_topics::NodeTopics;
 use super::publication::{AnyMessage, Publication};
 use super::publisher::Publisher;
-use crate::registry::inner::Inner;
+use crate::registry::shared::Registry;
 
 /// The number of topics in one slice.
 const SLICE: usize = 256;
@@ -45,58 +45,58 @@ const MAX_EXAMINED_AT_LEAVE: usize = 16 * SLICE;
 const DEFAULT_HANDLER: u64 = 0;
 
 /// Starts the background work, which ends with the node.
-pub(crate) fn start(inner: &Arc<Inner>, node: &Cluster) -> Result<(), Stopped> {
-    let observer = Observer { inner: Arc::downgrade(inner) };
+pub(crate) fn start(registry: &Arc<Registry>, node: &Cluster) -> Result<(), Stopped> {
+    let observer = Observer { registry: Arc::downgrade(registry) };
     observe_links(node, Box::new(observer));
 
-    let services = Arc::downgrade(inner);
+    let services = Arc::downgrade(registry);
     let on_finished = move |FromPeer { from, msg }| {
-        if let Some(inner) = services.upgrade() {
-            lock(&NodeTopics::of(&inner).departures).on_finished(from, msg, now());
+        if let Some(registry) = services.upgrade() {
+            lock(&NodeTopics::of(&registry).departures).on_finished(from, msg, now());
         }
     };
     node.serve_in_place(DEFAULT_HANDLER, on_finished)?.detach();
 
-    let services = inner.clone();
+    let services = registry.clone();
     spawn_supervised(node, "topics", move || Box::pin(run(services.clone())))?;
-    let services = inner.clone();
+    let services = registry.clone();
     spawn_supervised(node, "topics", move || Box::pin(serve_ages(services.clone())))
 }
 
 /// Responds to the hubs that ask when this node published its retained messages.
-async fn serve_ages(inner: Arc<Inner>) {
+async fn serve_ages(registry: Arc<Registry>) {
     let (recipient, mut requests) = channel::<GetAges>();
-    let Some(node) = inner.node.upgrade() else { return };
+    let Some(node) = registry.node.upgrade() else { return };
     let Ok(_subscription) = LibraryHandlers(&node).serve(recipient) else { return };
     // This task must not keep the node running.
     drop(node);
 
     while let Some((request, responder)) = requests.recv().await {
-        responder.send(ages(&inner, &request));
+        responder.send(ages(&registry, &request));
         tokio::task::coop::consume_budget().await;
     }
 }
 
-fn ages(inner: &Inner, request: &GetAges) -> Option<Ages> {
-    let publisher = NodeTopics::of(inner).publishers().get(&request.topic, &request.kind).cloned()?;
-    let node = inner.node.upgrade()?;
+fn ages(registry: &Registry, request: &GetAges) -> Option<Ages> {
+    let publisher = NodeTopics::of(registry).publishers().get(&request.topic, &request.kind).cloned()?;
+    let node = registry.node.upgrade()?;
     publisher.ages(wall_clock(&node))
 }
 
-async fn run(inner: Arc<Inner>) {
-    let topics = NodeTopics::of(&inner);
+async fn run(registry: Arc<Registry>) {
+    let topics = NodeTopics::of(&registry);
     loop {
         topics.has_work.notified().await;
 
         // Each pass handles only the work that exists now, so that new losses cannot delay the later steps.
         let loss_count = lock(&topics.losses).len();
         for handled in 1..=loss_count {
-            handle_next_loss(&inner);
+            handle_next_loss(&registry);
             if handled.is_multiple_of(SLICE) {
                 yield_now().await;
             }
         }
-        run_retries(&inner).await;
+        run_retries(&registry).await;
 
         let affected_hubs = lock(&topics.departures).take_due(now());
         if let Some(affected_hubs) = affected_hubs {
@@ -105,28 +105,28 @@ async fn run(inner: Arc<Inner>) {
 
         let needs_sweep = topics.needs_sweep.swap(false, Relaxed);
         if needs_sweep {
-            sweep(&inner).await;
+            sweep(&registry).await;
         }
     }
 }
 
 /// Schedules a notice for one hub to which a link has lost a message.
-fn handle_next_loss(inner: &Inner) {
-    let topics = NodeTopics::of(inner);
+fn handle_next_loss(registry: &Registry) {
+    let topics = NodeTopics::of(registry);
     let Some((hub_node, hub_number)) = lock(&topics.losses).pop_first() else { return };
-    let Some(hub) = inner.read().registry.get(&hub_node, hub_number).cloned() else { return };
+    let Some(hub) = registry.read().table.get(&hub_node, hub_number).cloned() else { return };
     let Some(publisher) = topics.publishers().get(&hub.record.name, hub.kind()).cloned() else { return };
     publisher.mark_lost(&hub_node, hub_number);
 }
 
 /// Sends the notices that are due, and starts the replays. Each slice waits for its last notice, so that notices do
 /// not fill the queue that published messages need.
-async fn run_retries(inner: &Inner) {
-    let common = NodeTopics::of(inner).publishers().common.clone();
+async fn run_retries(registry: &Registry) {
+    let common = NodeTopics::of(registry).publishers().common.clone();
     let mut last_notice = None;
     for handled in 1..=common.retry_count() {
         if let Some(publisher) = Publisher::next_retry(&common)
-            && let Some(node) = inner.node.upgrade()
+            && let Some(node) = registry.node.upgrade()
         {
             last_notice = sync_hubs(&publisher, &node).or(last_notice);
         }
@@ -168,8 +168,8 @@ async fn report_possible_loss(topics: &NodeTopics, affected: AffectedHubs) {
 
 /// Frees the publishers' old messages and unused topics. If the messages still use too much memory, drops those of
 /// the topics that have been idle longest.
-async fn sweep(inner: &Inner) {
-    let topics = NodeTopics::of(inner);
+async fn sweep(registry: &Registry) {
+    let topics = NodeTopics::of(registry);
     let is_memory_short = topics.publishers().is_memory_short();
 
     // The sweep also sorts the topics by their last use, in case an eviction is needed afterwards. The second part of
@@ -184,8 +184,8 @@ async fn sweep(inner: &Inner) {
     let mut last_key = None;
     loop {
         last_key = {
-            let state = inner.read();
-            topics.publishers().forget_unused(&state.registry, last_key, SLICE, &mut add_eviction_candidate)
+            let state = registry.read();
+            topics.publishers().forget_unused(&state.table, last_key, SLICE, &mut add_eviction_candidate)
         };
         if last_key.is_none() {
             break;
@@ -210,24 +210,24 @@ async fn evict_while_memory_is_short(topics: &NodeTopics, candidates: impl Itera
 
 /// Receives the events of the node's links, which are the reliable channels to its peers.
 struct Observer {
-    inner: Weak<Inner>,
+    registry: Weak<Registry>,
 }
 
 impl LinkObserver for Observer {
     /// Called when a link has lost a message. If the message was for a hub, the background task sends a notice later.
     fn on_lost(&self, peer: &NodeId, kind: &'static str, hub_number: u64) {
         let is_for_hub = kind == Publication::<AnyMessage>::KIND || kind == KeepsLast::KIND;
-        if is_for_hub && let Some(inner) = self.inner.upgrade() {
-            lock(&NodeTopics::of(&inner).losses).insert((peer.clone(), hub_number));
+        if is_for_hub && let Some(registry) = self.registry.upgrade() {
+            lock(&NodeTopics::of(&registry).losses).insert((peer.clone(), hub_number));
         }
     }
 
     /// Called when this node is leaving and has closed its links. Sends [`Finished`] to the peers whose hubs have got
     /// all messages. The other peers assume that messages were lost.
     fn after_drain(&self, unfinished: &[NodeId]) {
-        let Some(inner) = self.inner.upgrade() else { return };
-        let Some(node) = inner.node.upgrade() else { return };
-        let topics = NodeTopics::of(&inner);
+        let Some(registry) = self.registry.upgrade() else { return };
+        let Some(node) = registry.node.upgrade() else { return };
+        let topics = NodeTopics::of(&registry);
         if !topics.publishers().are_topics_used() {
             return;
         }
@@ -240,7 +240,7 @@ impl LinkObserver for Observer {
             // Older releases have no handler for `Finished`.
             if has_version_5(peer) && has_all_messages() {
                 // A hub's number is the version of the registry change that created it.
-                let last_hub = inner.read().registry.version(peer.id());
+                let last_hub = registry.read().table.version(peer.id());
                 let _ = peer.cast(&Finished::Delivered { last_hub, idle: common.idle_time() });
             }
         }

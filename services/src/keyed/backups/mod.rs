@@ -40,8 +40,8 @@ use self::takeovers::Takeovers;
 use crate::placement::hashing::HostId;
 use crate::placement::offers::Hosts;
 use crate::placement::stores::closing_store_record;
-use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
+use crate::registry::shared::Registry;
 
 mod client;
 pub(super) mod confirmations;
@@ -83,7 +83,7 @@ impl Backups {
     }
 
     /// Publishes or withdraws the registry entry that marks the local store as closing.
-    pub(crate) fn set_closing(&mut self, is_closing: bool, inner: &Arc<Inner>, name: &Arc<str>) {
+    pub(crate) fn set_closing(&mut self, is_closing: bool, registry: &Arc<Registry>, name: &Arc<str>) {
         if !is_closing {
             self.closing_entry = None;
             self.evacuation = None;
@@ -98,7 +98,7 @@ impl Backups {
             self.replication.ping_all();
         }
         // Without the entry, the leave only takes longer.
-        self.closing_entry = publish(inner, closing_store_record(name)).ok();
+        self.closing_entry = publish(registry, closing_store_record(name)).ok();
     }
 
     pub(crate) fn follow_hosts(&mut self, hosts: &Hosts, local_host: &HostId, now: Instant) {

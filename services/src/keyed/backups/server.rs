@@ -14,8 +14,8 @@ use crate::keyed::clock;
 use crate::placement::stores::{Profile, store_record};
 use crate::registry::entry::Record;
 use crate::registry::error::ServicesError;
-use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
+use crate::registry::shared::Registry;
 
 /// The time after which the store lets other tasks run, although more messages are waiting.
 const TIME_SLICE: Duration = Duration::from_millis(1);
@@ -32,19 +32,19 @@ pub(crate) struct StoreServer {
 impl StoreServer {
     /// Starts a store. Call this before the host starts, so that no peer sees the host without its store.
     pub(crate) fn start(
-        inner: &Arc<Inner>,
+        registry: &Arc<Registry>,
         name: &Arc<str>,
         budget: Budget,
         profile: Profile,
     ) -> Result<Self, ServicesError> {
         // The profile comes first, or peers would take the store for one of version 0.1.4.
-        let profile_entry = publish(inner, profile.record(name))?;
+        let profile_entry = publish(registry, profile.record(name))?;
 
         let shared_store = Arc::new(SharedStore::new(budget));
         let mut handlers = Vec::new();
         let record = store_record(name);
         let is_connected = Arc::new(|| true);
-        let entry = Registration::register_shared(inner, record, is_connected, None, |node, number| {
+        let entry = Registration::register_shared(registry, record, is_connected, None, |node, number| {
             let inbox = StoreInbox {
                 claims: receiver(node, number, &mut handlers)?,
                 backups: receiver(node, number, &mut handlers)?,
@@ -63,9 +63,9 @@ impl StoreServer {
 }
 
 /// Adds a registry entry that only carries information, and has no handler.
-pub(super) fn publish(inner: &Arc<Inner>, record: Record) -> Result<Registration, ServicesError> {
+pub(super) fn publish(registry: &Arc<Registry>, record: Record) -> Result<Registration, ServicesError> {
     let is_connected = Arc::new(|| true);
-    Registration::register_shared(inner, record, is_connected, None, |_, _| Ok(None))
+    Registration::register_shared(registry, record, is_connected, None, |_, _| Ok(None))
 }
 
 /// The requests to a store. The undated variants come from version 0.1.4.

@@ -15,7 +15,7 @@ use crate::keyed::fencing::token::FencingToken;
 use crate::keyed::key::ActorKey;
 use crate::lease_store::LeaseStore;
 use crate::placement::versions::MAX_LEASE;
-use crate::registry::inner::Inner;
+use crate::registry::shared::Registry;
 use crate::services::Services;
 
 const DEFAULT_LEASE: Duration = Duration::from_secs(5);
@@ -37,7 +37,7 @@ const MIN_LEASE: Duration = Duration::from_millis(500);
 #[derive(Clone)]
 #[doc(alias = "fenced placement")]
 pub struct Fenced {
-    pub(crate) inner: Arc<Inner>,
+    pub(crate) registry: Arc<Registry>,
     pub(crate) fencing: Fencing,
 }
 
@@ -54,7 +54,7 @@ impl Services {
     /// the same lease store, and no other cluster may use that name in the lease store.
     #[doc(alias = "fencing", alias = "numbered")]
     pub fn fenced(&self, lease_store: impl LeaseStore) -> Fenced {
-        Fenced { inner: self.inner.clone(), fencing: Fencing::new(lease_store, DEFAULT_LEASE) }
+        Fenced { registry: self.registry.clone(), fencing: Fencing::new(lease_store, DEFAULT_LEASE) }
     }
 }
 
@@ -126,6 +126,6 @@ impl Fenced {
                 start(key, token).await
             })
         });
-        KeyedBuilder::new(&self.inner, name, Some(self.fencing.clone()), start)
+        KeyedBuilder::new(&self.registry, name, Some(self.fencing.clone()), start)
     }
 }

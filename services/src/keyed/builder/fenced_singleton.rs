@@ -71,7 +71,7 @@ impl FencedCandidate {
             on_leave,
             runner: Runner::Local(new_body),
         };
-        let host = start_host(&fenced.inner, settings)?;
+        let host = start_host(&fenced.registry, settings)?;
         Ok(Self { host, turns })
     }
 
@@ -184,7 +184,7 @@ impl Fenced {
         name: &str,
         mut job: impl AsyncFnMut(FencingToken) -> T,
     ) -> Result<(T, FencedCandidate), ServicesError> {
-        let mut runs = SingletonRuns::new(&self.inner, name)?;
+        let mut runs = SingletonRuns::new(&self.registry, name)?;
         let mut candidate = FencedCandidate::start(self, name, OnLeave::HandOver)?;
 
         loop {

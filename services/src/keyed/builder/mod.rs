@@ -27,7 +27,7 @@ use super::routing::messages::DeleteState;
 use super::state_types::{KeptState, StateTypes};
 use crate::placement::offers::Hosting;
 use crate::registry::error::ServicesError;
-use crate::registry::inner::Inner;
+use crate::registry::shared::Registry;
 use crate::services::Services;
 
 pub(super) mod fenced;
@@ -104,7 +104,7 @@ impl Services {
             Box::pin(async move { start(key).await })
         });
 
-        let mut builder = KeyedBuilder::new(&self.inner, name, None, start);
+        let mut builder = KeyedBuilder::new(&self.registry, name, None, start);
         if self.needs_majority {
             builder
                 .ignored
@@ -164,7 +164,7 @@ impl Services {
         build: impl Fn(&Self) -> KeyedBuilder<A> + Send + Sync + 'static,
     ) -> Result<Keyed, ServicesError> {
         // Another thread would not share a paused clock.
-        let has_paused_clock = self.inner.node.upgrade().is_some_and(|node| is_clock_paused(&node));
+        let has_paused_clock = self.registry.node.upgrade().is_some_and(|node| is_clock_paused(&node));
         if has_paused_clock {
             return build(self).start();
         }
@@ -192,7 +192,7 @@ impl Services {
 /// [`Fenced::keyed`](crate::Fenced::keyed).
 #[must_use = "no actors are hosted until you call `start`"]
 pub struct KeyedBuilder<A: Actor<Context = Context<A>>> {
-    inner: Arc<Inner>,
+    registry: Arc<Registry>,
     name: Arc<str>,
     fencing: Option<Fencing>,
     idle: Option<Duration>,
@@ -228,9 +228,14 @@ impl<A: Actor<Context = Context<A>>> fmt::Debug for KeyedBuilder<A> {
 }
 
 impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
-    pub(crate) fn new(inner: &Arc<Inner>, name: &str, fencing: Option<Fencing>, start: Start<A>) -> Self {
+    pub(crate) fn new(
+        registry: &Arc<Registry>,
+        name: &str,
+        fencing: Option<Fencing>,
+        start: Start<A>,
+    ) -> Self {
         Self {
-            inner: inner.clone(),
+            registry: registry.clone(),
             name: name.into(),
             fencing,
             idle: None,
@@ -375,16 +380,16 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
         self,
         new_runner: impl FnOnce(&Arc<str>, NewBody) -> Runner,
     ) -> Result<(Keyed, HostHandle), ServicesError> {
-        let inner = self.inner.clone();
+        let registry = self.registry.clone();
         let name = self.name.clone();
         let has_readiness_check = self.has_readiness_check;
 
         let settings = self.into_settings(new_runner)?;
-        let host = start_host(&inner, settings)?;
-        let keyed = Keyed::new(&inner, name, Some(host.clone()));
+        let host = start_host(&registry, settings)?;
+        let keyed = Keyed::new(&registry, name, Some(host.clone()));
 
         // This is the host's thread, so the check exists before the host first runs.
-        if has_readiness_check && let Some(node) = inner.node.upgrade() {
+        if has_readiness_check && let Some(node) = registry.node.upgrade() {
             node.add_readiness_check(&keyed);
         }
         Ok((keyed, host))

@@ -8,7 +8,7 @@ use crossbeam_utils::atomic::AtomicCell;
 
 use super::presence::Presence;
 use crate::keyed::clock;
-use crate::registry::inner::Inner;
+use crate::registry::shared::Registry;
 
 /// How long requests rely on one check of the node's contact with its peers. The check costs about as much as
 /// a whole request, and peers need seconds to declare a node dead.
@@ -28,7 +28,7 @@ pub(crate) enum Basis {
     /// Best-effort placement. When the node loses contact with its peers, its actors are not polled.
     /// They may continue once the peers have confirmed that the host still owns its slots.
     View {
-        services: Arc<Inner>,
+        services: Arc<Registry>,
         /// Set when the contact is lost. The host clears it once it has paused its slots.
         was_out_of_touch: AtomicCell<bool>,
         /// When a request must check the contact again.

@@ -19,7 +19,7 @@ use crate::eligibility;
 use crate::keyed::clock::TICK_INTERVAL;
 use crate::placement::hashing::HostId;
 use crate::placement::offers::{Hosting, Hosts};
-use crate::registry::inner::Inner;
+use crate::registry::shared::Registry;
 use crate::registry::state::State;
 
 /// How long a host's thread may be blocked before the watchdog moves the host's keys to other hosts. Applies
@@ -62,7 +62,7 @@ pub(crate) fn hung_timeout(fencing: Option<&Fencing>, has_store: bool) -> Durati
 /// is `None` if the states outlive the host.
 pub(crate) async fn watchdog(
     presence: Weak<Presence>,
-    inner: Arc<Inner>,
+    registry: Arc<Registry>,
     name: Arc<str>,
     hosting: Hosting,
     limit: Duration,
@@ -86,7 +86,7 @@ pub(crate) async fn watchdog(
             continue;
         }
 
-        let state = inner.read();
+        let state = registry.read();
         let node_id = state.id.clone();
         let hosts = Hosts::read(&state, &name, &[hosting]);
         let delays_handoff =

@@ -8,7 +8,7 @@ use actix_memberlist::{Cluster, Member, NodeId};
 
 use crate::eligibility;
 use crate::placement::offers::Hosts;
-use crate::registry::inner::Inner;
+use crate::registry::shared::Registry;
 
 /// How long a host still waits for a successor if all hosts are stopping. A host whose server still runs needs this
 /// time to publish its offer to own slots.
@@ -31,7 +31,7 @@ impl LastHost {
     pub(crate) fn follow(
         &mut self,
         node: &Cluster,
-        inner: &Inner,
+        registry: &Registry,
         hosts: &Hosts,
         needs_successor: bool,
         now: Instant,
@@ -41,7 +41,7 @@ impl LastHost {
             self.gives_up_at.get_or_insert(now);
             return;
         }
-        if !internal::is_shutting_down(node) || !self.are_all_stopping(node, inner, hosts) {
+        if !internal::is_shutting_down(node) || !self.are_all_stopping(node, registry, hosts) {
             self.gives_up_at = None;
             return;
         }
@@ -54,9 +54,9 @@ impl LastHost {
 
     /// Returns whether all other hosts are stopping, and no new member may be about to start a host. Also updates
     /// `stops_with_peers`.
-    fn are_all_stopping(&mut self, node: &Cluster, inner: &Inner, hosts: &Hosts) -> bool {
+    fn are_all_stopping(&mut self, node: &Cluster, registry: &Registry, hosts: &Hosts) -> bool {
         let view = node.view();
-        let state = inner.read();
+        let state = registry.read();
         let is_stopping = |id: &NodeId| eligibility::of(&state, id) == Eligibility::Stopping;
 
         let mut peers = hosts.all.iter().map(|host| host.node()).filter(|id| *id != state.id);

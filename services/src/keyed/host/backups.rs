@@ -49,7 +49,7 @@ impl Host {
         // Computed first, because `backups` borrows the host.
         let may_serve_without_backup = self.keeps_state() && self.may_serve_without_backup(now);
         let Some(backups) = &mut self.backups else { return };
-        backups.set_closing(self.leaving.is_some(), &self.inner, &self.settings.name);
+        backups.set_closing(self.leaving.is_some(), &self.registry, &self.settings.name);
 
         let Backups { server, replication, .. } = backups;
         replication.may_serve_without_backup = may_serve_without_backup;
@@ -101,7 +101,7 @@ impl Host {
     /// store has lost to a peer.
     fn send_backups(&mut self, ctx: &mut Context<Self>) {
         let Some(Backups { server, replication, .. }) = &mut self.backups else { return };
-        let Some(node) = self.inner.node.upgrade() else { return };
+        let Some(node) = self.registry.node.upgrade() else { return };
         let is_open = |slot| self.slots.phase(slot) == Phase::Open;
         let now = clock::now();
 
@@ -160,7 +160,7 @@ impl Host {
 
     fn handle_sample(&mut self, sample: &Sample) {
         let Some(Backups { sampling, .. }) = &mut self.backups else { return };
-        let Some(node) = self.inner.node.upgrade() else { return };
+        let Some(node) = self.registry.node.upgrade() else { return };
         let notices = &self.keys.shared.notices;
         let has_failed = sampling.receive(sample, &node, notices, &mut self.reporter.borrow_mut());
 

@@ -38,7 +38,7 @@ impl Host {
         let startup_delay_end = by_view.startup_delay_end;
 
         // A host that is out of touch cannot tell which previous owners are gone, so it opens no slot.
-        let is_out_of_touch = !self.inner.is_up_to_date() || self.awaits_stores_after_partition(node, now);
+        let is_out_of_touch = !self.registry.is_up_to_date() || self.awaits_stores_after_partition(node, now);
         if is_out_of_touch {
             was_out_of_touch.store(true);
             return;
@@ -120,7 +120,7 @@ impl Host {
         if !self.keeps_state() {
             return false;
         }
-        let knows_all_hosts = self.partitions.has_returned(&self.inner.node) && self.knows_all_hosts();
+        let knows_all_hosts = self.partitions.has_returned(&self.registry.node) && self.knows_all_hosts();
         self.partitions.awaits_reunion(node, knows_all_hosts, now)
     }
 

@@ -182,7 +182,7 @@ impl Host {
             let is_drained = false;
             lease.resignation(local_host, offers, &unresponsive, is_drained, now).filter(lists_any_host)
         } else {
-            let is_in_touch = node.is_in_touch() && *self.inner.is_complete.borrow();
+            let is_in_touch = node.is_in_touch() && *self.registry.is_complete.borrow();
             let peer_view = peer_view(&node.view(), &lease.placement, &self.hosts, is_in_touch);
             lease.proposal(local_host, &peer_view, now)
         };

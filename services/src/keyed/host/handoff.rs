@@ -142,7 +142,7 @@ impl Host {
 
     /// Tells the previous owner how many of its states this host could not read.
     fn send_refused_count(&self, previous_owner: &HostId, count: u32) {
-        let Some(node) = self.inner.node.upgrade() else { return };
+        let Some(node) = self.registry.node.upgrade() else { return };
         let Some(peer) = peer_of(&node, previous_owner) else { return };
         // The loss is counted here in any case. This only completes the previous owner's `LeaveReport`.
         let _ = unlogged(peer).send(&StatesRefused { from: self.slots.local_host.clone(), count });

@@ -56,8 +56,8 @@ use crate::placement::hashing::HostId;
 use crate::placement::offers::{Hosting, Hosts};
 use crate::registry::entry::check_name;
 use crate::registry::error::ServicesError;
-use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
+use crate::registry::shared::Registry;
 
 mod actors;
 mod backups;
@@ -109,21 +109,21 @@ impl HostSettings {
     /// - The name is invalid.
     /// - This node already hosts the name.
     /// - Another node hosts the name with the other placement mode.
-    fn check(&self, inner: &Inner) -> Result<(), ServicesError> {
+    fn check(&self, registry: &Registry) -> Result<(), ServicesError> {
         check_name(&self.name).map_err(|why| ServicesError::text(&self.name, why))?;
 
-        if let Some(other) = self.hosting.with_other_mode(&inner.read(), &self.name) {
+        if let Some(other) = self.hosting.with_other_mode(&registry.read(), &self.name) {
             return Err(ServicesError::OtherPromise {
                 name: self.name.to_string(),
                 node: other.node.clone(),
             });
         }
-        if let Some(local_host) = self.hosting.local_entry(&inner.read(), &self.name) {
+        if let Some(local_host) = self.hosting.local_entry(&registry.read(), &self.name) {
             return Err(ServicesError::Taken(local_host));
         }
 
         for request_type in &self.request_types {
-            (request_type.check)(inner)?;
+            (request_type.check)(registry)?;
         }
         Ok(())
     }
@@ -138,7 +138,7 @@ enum PlacementSource {
 
 pub(crate) struct Host {
     /// The state that the node's services share, including the registry.
-    inner: Arc<Inner>,
+    registry: Arc<Registry>,
     settings: Rc<HostSettings>,
     reporter: Rc<RefCell<Reporter>>,
     /// All hosts of this name in the cluster, as last read from the registry.
@@ -172,9 +172,9 @@ impl Host {
     /// Creates a host and adds it to the registry. The host starts running when its actix context is first
     /// polled.
     fn new(setup: &HostSetup) -> Result<(Context<Self>, Self), ServicesError> {
-        let HostSetup { inner, settings, reporter, stop, store } = setup;
+        let HostSetup { registry, settings, reporter, stop, store } = setup;
         let mut ctx = Context::new();
-        let (registration, handlers) = Self::register(inner, settings, &ctx.address())?;
+        let (registration, handlers) = Self::register(registry, settings, &ctx.address())?;
         let local_host = HostId::new(&registration.entry.node, registration.number());
         let now = clock::now();
         Self::watch_stop_signals(&registration, stop.subscribe(), &mut ctx);
@@ -190,11 +190,11 @@ impl Host {
             None => (PlacementSource::View(ByView::new(now)), PlacementMode::BestEffort),
         };
         let rule = settings.hosting.rule();
-        let hosts_changed = inner.write().host_changes(&settings.name);
+        let hosts_changed = registry.write().host_changes(&settings.name);
         let shared_store = store.as_ref().map(|server| server.store.clone());
 
         let host = Self {
-            inner: inner.clone(),
+            registry: registry.clone(),
             settings: settings.clone(),
             reporter: reporter.clone(),
             hosts: Hosts::default(),
@@ -220,7 +220,7 @@ impl Host {
 
     /// Adds the host to the registry, and installs its message handlers. Returns the guards of both.
     fn register(
-        inner: &Arc<Inner>,
+        registry: &Arc<Registry>,
         settings: &HostSettings,
         address: &Addr<Self>,
     ) -> Result<(Registration, Vec<Subscription>), ServicesError> {
@@ -236,7 +236,7 @@ impl Host {
         let record = settings.hosting.record(&settings.name);
         let is_connected = Arc::new(|| true);
         let registration =
-            Registration::register_shared(inner, record, is_connected, None, install_handlers)?;
+            Registration::register_shared(registry, record, is_connected, None, install_handlers)?;
         Ok((registration, handlers))
     }
 
@@ -270,15 +270,15 @@ impl Host {
 
     /// Starts the task on the node's thread that takes this host out of service if its thread hangs.
     fn start_watchdog(setup: &HostSetup, presence: &Arc<Presence>) -> Result<(), Stopped> {
-        let HostSetup { inner, settings, reporter, store, .. } = setup;
+        let HostSetup { registry, settings, reporter, store, .. } = setup;
         // A store keeps its states while the host is out of service, so they are not written off as lost.
         let write_off = store.is_none().then(|| reporter.borrow().write_off_callback());
         let timeout = hung_timeout(settings.fencing.as_ref(), store.is_some());
         let presence = Arc::downgrade(presence);
         let task =
-            watchdog(presence, inner.clone(), settings.name.clone(), settings.hosting, timeout, write_off);
+            watchdog(presence, registry.clone(), settings.name.clone(), settings.hosting, timeout, write_off);
 
-        let node = inner.node.upgrade().ok_or(Stopped)?;
+        let node = registry.node.upgrade().ok_or(Stopped)?;
         node.spawn(task)?;
         Ok(())
     }
@@ -287,7 +287,7 @@ impl Host {
         let basis = match &setup.settings.fencing {
             Some(fencing) => Basis::Lease { end: AtomicCell::new(None), length: fencing.lease },
             None => Basis::View {
-                services: setup.inner.clone(),
+                services: setup.registry.clone(),
                 was_out_of_touch: AtomicCell::new(false),
                 next_check: AtomicCell::new(None),
             },
@@ -307,7 +307,7 @@ impl Host {
     /// Performs all pending work: updates the placement, hands off slots, starts and stops actors, and
     /// enforces timeouts.
     fn advance(&mut self, ctx: &mut Context<Self>) {
-        let Some(node) = self.inner.node.upgrade() else { return ctx.stop() };
+        let Some(node) = self.registry.node.upgrade() else { return ctx.stop() };
         if !node.is_running() || self.permit.presence.is_revoked() {
             return ctx.stop();
         }
@@ -323,7 +323,7 @@ impl Host {
             self.test_paths(&node, now, ctx);
             self.sample_states(&node, now, ctx);
             let needs_successor = self.leaving.is_some() && !self.has_successor();
-            self.last_host.follow(&node, &self.inner, &self.hosts, needs_successor, now);
+            self.last_host.follow(&node, &self.registry, &self.hosts, needs_successor, now);
 
             // Only the call for this host's placement mode has an effect.
             self.update_best_effort_placement(&node, now);
@@ -380,7 +380,7 @@ impl Host {
     fn update_membership(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) -> bool {
         let local = node.view().local().clone();
         // The registry is updated slightly later than the view.
-        let is_member = local.state.is_present() && self.inner.read().id == local.id;
+        let is_member = local.state.is_present() && self.registry.read().id == local.id;
         if !is_member {
             self.slots.lose_all(Loss::HostStopped, now);
             return false;
@@ -444,7 +444,7 @@ impl Host {
     fn reload_hosts(&mut self) {
         let HostSettings { name, hosting, .. } = &*self.settings;
         self.hosts_changed.mark_unchanged();
-        let state = self.inner.read();
+        let state = self.registry.read();
         let hosts = Hosts::read(&state, name, &[*hosting]);
         let host_with_other_mode = hosting.with_other_mode(&state, name);
         drop(state);
@@ -454,7 +454,7 @@ impl Host {
             PlacementSource::View(by_view) => {
                 // A host that has its slots has also received the marks that tell which replicas are leaving.
                 let may_be_leaving = |host: &HostId| {
-                    let eligibility = eligibility::of(&self.inner.read(), &host.node());
+                    let eligibility = eligibility::of(&self.registry.read(), &host.node());
                     !self.paths.is_finished()
                         || matches!(eligibility, Eligibility::Stopping | Eligibility::Drained)
                 };
@@ -499,7 +499,7 @@ impl Drop for Host {
         self.drop_handed_states(Loss::HostStopped, clock::now());
 
         // The store outlives the host, so its states are lost only if the node has stopped too.
-        let is_node_running = self.inner.node.upgrade().is_some_and(|node| node.is_running());
+        let is_node_running = self.registry.node.upgrade().is_some_and(|node| node.is_running());
         if !is_node_running {
             self.drop_kept_states(Loss::HostStopped);
         }

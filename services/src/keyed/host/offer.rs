@@ -15,7 +15,7 @@ use crate::registry::registration::Registration;
 
 impl Host {
     pub(super) fn update_standing(&mut self) {
-        self.standing = eligibility::standing(&self.inner, |state| self.hosts.competitors(&state.id));
+        self.standing = eligibility::standing(&self.registry, |state| self.hosts.competitors(&state.id));
     }
 
     pub(super) fn has_offer(&self) -> bool {
@@ -60,17 +60,17 @@ impl Host {
 
     /// Returns whether the local registry has the entries of all members, and this host has read the latest ones.
     pub(super) fn knows_all_hosts(&self) -> bool {
-        let alive_members = self.inner.node.upgrade().map_or(0, |node| node.view().alive_count());
-        let state = self.inner.read();
+        let alive_members = self.registry.node.upgrade().map_or(0, |node| node.view().alive_count());
+        let state = self.registry.read();
         self.has_synced_registry()
-            && state.registry.member_count() >= alive_members
-            && !state.registry.may_lack_entries()
+            && state.table.member_count() >= alive_members
+            && !state.table.may_lack_entries()
             && !self.has_unread_host_changes()
     }
 
     /// Returns whether this node has received the registry entries of its peers.
     pub(super) fn has_synced_registry(&self) -> bool {
-        *self.inner.is_complete.borrow()
+        *self.registry.is_complete.borrow()
     }
 
     pub(super) fn has_unread_host_changes(&self) -> bool {
@@ -112,7 +112,7 @@ impl Host {
 
         let record = offer_record(&self.settings.name, &self.slots.local_host, lease);
         let is_connected = Arc::new(|| true);
-        match Registration::register_shared(&self.inner, record, is_connected, None, |_, _| Ok(None)) {
+        match Registration::register_shared(&self.registry, record, is_connected, None, |_, _| Ok(None)) {
             Ok(offer) => {
                 entries.offer = Some(offer);
                 drop(entries_guard);

@@ -68,7 +68,7 @@ impl Host {
     }
 
     fn has_reached_eligible_owner_since(&self, time: Instant) -> bool {
-        let state = self.inner.read();
+        let state = self.registry.read();
         let is_eligible = |id: &NodeId| eligibility::of(&state, id) == Eligibility::Eligible;
         let mut owners = self.hosts.offers.iter().map(|offer| offer.host.node());
         owners.any(|id| self.paths.has_passed_since(&id, time) && is_eligible(&id))
@@ -77,7 +77,7 @@ impl Host {
     /// Returns the other nodes that have an offer, or whose registry entries have not arrived yet.
     fn possible_owners(&self) -> Vec<NodeId> {
         let mut nodes = self.hosts.competitors(&self.slots.local_host.node());
-        nodes.extend(self.inner.read().registry.unconfirmed());
+        nodes.extend(self.registry.read().table.unconfirmed());
         nodes
     }
 

@@ -117,7 +117,7 @@ impl Host {
         if !self.settings.state_types.has_state() {
             return;
         }
-        let Some(node) = self.inner.node.upgrade() else { return };
+        let Some(node) = self.registry.node.upgrade() else { return };
 
         for offer in &previous.offers {
             let is_still_listed = self.hosts.all.binary_search(&offer.host).is_ok();

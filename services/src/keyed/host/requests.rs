@@ -28,7 +28,7 @@ use crate::keyed::routing::queue::{Caller, Envelope, Outlet, margin};
 use crate::keyed::routing::responses::{Admission, send_answer};
 use crate::placement::hashing::{Slot, slot_of};
 use crate::registry::error::ServicesError;
-use crate::registry::inner::Inner;
+use crate::registry::shared::Registry;
 
 /// The maximum number of requests for which the host delays its response until the actor's result is ready.
 /// For any further request, the host responds immediately and sends the result later as a separate message.
@@ -47,7 +47,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct RequestType {
     kind: &'static str,
     /// Checks the type against the node's other message types with the same `KIND`.
-    pub(super) check: fn(&Inner) -> Result<(), ServicesError>,
+    pub(super) check: fn(&Registry) -> Result<(), ServicesError>,
     /// Installs the type's handler for the host with the given registration number.
     pub(super) serve: fn(&Cluster, u64, &Addr<Host>) -> Result<Subscription, Stopped>,
 }
@@ -56,7 +56,7 @@ impl RequestType {
     pub(crate) fn of<M: PeerMessage>() -> Self {
         Self {
             kind: M::KIND,
-            check: Inner::check_type::<M>,
+            check: Registry::check_type::<M>,
             serve: |node, number, host| {
                 LibraryHandlers(node).serve_batches_at::<Deliver<M>>(number, host.clone().recipient())
             },
@@ -167,7 +167,7 @@ impl Host {
             };
         }
 
-        let node = self.inner.node.clone();
+        let node = self.registry.node.clone();
         outlet
             .connect(move |outcome| send_answer(&node, load, &caller, Answer { ticket, outcome }, deadline));
         Admission::Deferred
@@ -273,13 +273,13 @@ impl Host {
         // Nodes that join together may mark their registries complete by syncing with each other, before they
         // have the entries of the cluster.
         let has_joined_recently = by_view.is_new(clock::now());
-        has_joined_recently && self.inner.read().registry.may_lack_entries()
+        has_joined_recently && self.registry.read().table.may_lack_entries()
     }
 
     /// Returns whether the node has joined its peers since the host last updated the flags in `by_view`.
     fn has_just_joined(&self, by_view: &ByView) -> bool {
         // A closure, so that an established host does not read the join state for each request.
-        let join_state = || self.inner.node.upgrade().map(|node| node.join_state());
+        let join_state = || self.registry.node.upgrade().map(|node| node.join_state());
 
         // The node was still looking for its cluster, and has finished.
         if by_view.is_detached && join_state().is_some_and(|state| state.is_ready()) {
@@ -292,7 +292,7 @@ impl Host {
     /// Returns whether the other side of a partition may have newer states than those that `caller` would see here.
     #[inline]
     fn may_have_outdated_states(&self, caller: &NodeId) -> bool {
-        let node = &self.inner.node;
+        let node = &self.registry.node;
         !self.is_fenced()
             && (self.partitions.has_returned(node) || self.partitions.is_from_other_side(node, caller))
     }

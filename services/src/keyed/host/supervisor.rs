@@ -28,7 +28,7 @@ use crate::placement::hashing::hash;
 use crate::placement::offers::Hosting;
 use crate::placement::stores::Profile;
 use crate::registry::error::ServicesError;
-use crate::registry::inner::Inner;
+use crate::registry::shared::Registry;
 
 const MIN_RESTART_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_RESTART_BACKOFF: Duration = Duration::from_secs(10);
@@ -69,7 +69,7 @@ impl HostHandle {
 /// The settings and shared state that are reused each time the host is restarted.
 #[derive(Clone)]
 pub(super) struct HostSetup {
-    pub(super) inner: Arc<Inner>,
+    pub(super) registry: Arc<Registry>,
     pub(super) settings: Rc<HostSettings>,
     pub(super) reporter: Rc<RefCell<Reporter>>,
     pub(super) stop: watch::Sender<bool>,
@@ -84,12 +84,15 @@ impl HostSetup {
 }
 
 /// Starts a supervised host on the current arbiter.
-pub(crate) fn start_host(inner: &Arc<Inner>, settings: HostSettings) -> Result<HostHandle, ServicesError> {
+pub(crate) fn start_host(
+    registry: &Arc<Registry>,
+    settings: HostSettings,
+) -> Result<HostHandle, ServicesError> {
     if !can_run_actors() {
         return Err(ServicesError::NoActixSystem);
     }
-    settings.check(inner)?;
-    let node = inner.node.upgrade().ok_or(Stopped)?;
+    settings.check(registry)?;
+    let node = registry.node.upgrade().ok_or(Stopped)?;
 
     let prefix = if settings.hosting == Hosting::Singleton { "job/" } else { "" };
     let reporter = Reporter::new(&node, &format!("{prefix}{}", settings.name));
@@ -97,11 +100,11 @@ pub(crate) fn start_host(inner: &Arc<Inner>, settings: HostSettings) -> Result<H
     let handle = HostHandle { stop: watch::Sender::new(false), running, stats: reporter.published.clone() };
 
     let store = match settings.max_state_bytes {
-        Some(max_bytes) => Some(start_store(inner, &node, &settings, max_bytes)?),
+        Some(max_bytes) => Some(start_store(registry, &node, &settings, max_bytes)?),
         None => None,
     };
     let setup = HostSetup {
-        inner: inner.clone(),
+        registry: registry.clone(),
         settings: Rc::new(settings),
         reporter: Rc::new(RefCell::new(reporter)),
         stop: handle.stop.clone(),
@@ -118,7 +121,7 @@ pub(crate) fn start_host(inner: &Arc<Inner>, settings: HostSettings) -> Result<H
 }
 
 fn start_store(
-    inner: &Arc<Inner>,
+    registry: &Arc<Registry>,
     node: &Cluster,
     settings: &HostSettings,
     max_bytes: usize,
@@ -133,7 +136,7 @@ fn start_store(
         age_precision: settings.limits.idle / AGE_DIVISOR,
     };
     let profile = Profile { lifetime, machine: machine(node).map(hash) };
-    StoreServer::start(inner, &settings.name, budget, profile)
+    StoreServer::start(registry, &settings.name, budget, profile)
 }
 
 /// Calls `start` on the current arbiter. Outside an actix system, calls it on a new thread, which ends with the host.
@@ -190,7 +193,7 @@ async fn supervise(first_host: (Context<Host>, Host), setup: &HostSetup) {
         }
 
         setup.reporter.borrow_mut().stats.restarts += 1;
-        next_host = setup.settings.check(&setup.inner).and_then(|()| Host::new(setup));
+        next_host = setup.settings.check(&setup.registry).and_then(|()| Host::new(setup));
     }
 }
 
@@ -206,7 +209,7 @@ async fn run_host(ctx: Context<Host>, host: Host) -> Result<(), String> {
 fn log_failure(setup: &HostSetup, cause: &str, delay: Duration) {
     // The log subscriber may be what made the host panic.
     let _ = catch(|| {
-        let node = setup.inner.read().id.clone();
+        let node = setup.registry.read().id.clone();
         let name = &*setup.settings.name;
         tracing::error!(node = %node.name(), name, cause, ?delay, "host of keyed actors failed; restarting");
     });

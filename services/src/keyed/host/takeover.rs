@@ -66,7 +66,7 @@ impl Host {
     /// Completes the recoveries that have all their responses, and returns the claims that the others still need.
     fn advance_recoveries(&mut self, slots: BTreeSet<Slot>, now: Instant) -> ClaimsByStore {
         let mut claims = ClaimsByStore::new();
-        let may_miss_stores = !self.has_synced_registry() || self.inner.read().registry.may_lack_entries();
+        let may_miss_stores = !self.has_synced_registry() || self.registry.read().table.may_lack_entries();
         let Some(Backups { server, takeovers, .. }) = &mut self.backups else { return claims };
 
         let local_store = HostId::new(&self.slots.local_host.node(), server.number());

@@ -11,7 +11,7 @@ use super::error::NotHandled;
 use crate::eligibility;
 use crate::placement::hashing::{HostId, Rendezvous, SLOTS, Slot};
 use crate::placement::offers::{Hosting, Hosts, peer_of};
-use crate::registry::inner::Inner;
+use crate::registry::shared::Registry;
 
 /// The hosts of a named group of keyed actors, as a caller knows them.
 pub(super) struct Destinations {
@@ -36,8 +36,8 @@ struct Reachable {
 }
 
 impl Destinations {
-    pub(super) fn new(inner: &Inner, name: Arc<str>) -> Self {
-        let mut hosts_changed = inner.write().host_changes(&name);
+    pub(super) fn new(registry: &Registry, name: Arc<str>) -> Self {
+        let mut hosts_changed = registry.write().host_changes(&name);
         hosts_changed.mark_changed();
         Self {
             name,
@@ -49,14 +49,19 @@ impl Destinations {
         }
     }
 
-    pub(super) fn owner(&mut self, inner: &Inner, slot: Slot) -> Option<&HostId> {
-        self.follow_registry(inner);
+    pub(super) fn owner(&mut self, registry: &Registry, slot: Slot) -> Option<&HostId> {
+        self.follow_registry(registry);
         self.hosts.owner(slot)
     }
 
     /// Returns the [`reachable_peer`] for the owner of a slot.
-    pub(super) fn peer(&mut self, inner: &Inner, node: &Cluster, slot: Slot) -> Result<Peer, NotHandled> {
-        self.follow_registry(inner);
+    pub(super) fn peer(
+        &mut self,
+        registry: &Registry,
+        node: &Cluster,
+        slot: Slot,
+    ) -> Result<Peer, NotHandled> {
+        self.follow_registry(registry);
         let Some(index) = self.owner_index(slot) else { return Err(NotHandled::NoHost) };
         let host = self.hosts.host(index);
 
@@ -93,14 +98,14 @@ impl Destinations {
     }
 
     /// Reloads the hosts and clears the caches, if the registry has changed.
-    fn follow_registry(&mut self, inner: &Inner) {
+    fn follow_registry(&mut self, registry: &Registry) {
         let has_changed = self.hosts_changed.has_changed().unwrap_or(true);
         if !has_changed {
             return;
         }
         self.hosts_changed.mark_unchanged();
 
-        let state = inner.read();
+        let state = registry.read();
         let hosts = Hosts::read(&state, &self.name, &[Hosting::BestEffort, Hosting::Fenced]);
         // If no host is ready, route to any host, so that the caller learns the reason. A request to a peer
         // that is about to stop could end with an unknown outcome.
@@ -156,10 +161,10 @@ mod tests {
     /// Returns the destinations of the first slots.
     fn peers(
         destinations: &mut Destinations,
-        inner: &Inner,
+        registry: &Registry,
         node: &Cluster,
     ) -> Vec<Result<NodeId, NotHandled>> {
-        let peers = (0..16).map(|slot| destinations.peer(inner, node, slot));
+        let peers = (0..16).map(|slot| destinations.peer(registry, node, slot));
         peers.map(|peer| Ok(peer?.id().clone())).collect()
     }
 
@@ -170,16 +175,16 @@ mod tests {
             cluster.run_for(Duration::from_secs(5)).await;
 
             let node = cluster.node(2);
-            let inner = cluster.app::<(Services, Keyed)>(2).0.inner;
-            let mut cached = Destinations::new(&inner, "idle".into());
-            assert!(peers(&mut cached, &inner, &node).iter().all(Result::is_ok));
+            let registry = cluster.app::<(Services, Keyed)>(2).0.registry;
+            let mut cached = Destinations::new(&registry, "idle".into());
+            assert!(peers(&mut cached, &registry, &node).iter().all(Result::is_ok));
 
             change(&cluster).await;
             let mut errors = 0;
             for _ in 0..100 {
-                let mut uncached = Destinations::new(&inner, "idle".into());
-                let expected = peers(&mut uncached, &inner, &node);
-                assert_eq!(peers(&mut cached, &inner, &node), expected);
+                let mut uncached = Destinations::new(&registry, "idle".into());
+                let expected = peers(&mut uncached, &registry, &node);
+                assert_eq!(peers(&mut cached, &registry, &node), expected);
                 errors += expected.iter().filter(|peer| peer.is_err()).count();
                 cluster.run_for(Duration::from_millis(100)).await;
             }

@@ -20,7 +20,7 @@ use super::payload::Payload;
 use super::queue::margin;
 use crate::placement::hashing::{HostId, Slot};
 use crate::registry::entry::check_name;
-use crate::registry::inner::Inner;
+use crate::registry::shared::Registry;
 
 /// The minimum and maximum delay before a request is retried. Within these bounds, the delay is a quarter of
 /// the time since the request was first sent.
@@ -39,7 +39,7 @@ const HOST_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Routes each request for a named group of keyed actors to the host that owns the request's key.
 pub(crate) struct Route {
-    pub(crate) inner: Arc<Inner>,
+    pub(crate) registry: Arc<Registry>,
     answers: Answers,
     pub(crate) name: Arc<str>,
     destinations: Mutex<Destinations>,
@@ -88,24 +88,24 @@ impl From<Refusal> for Failure {
 }
 
 impl Route {
-    pub(crate) fn new(inner: &Arc<Inner>, name: Arc<str>) -> Self {
-        let answers = inner.extensions.get::<Answers>().clone();
-        if let Some(node) = inner.node.upgrade() {
+    pub(crate) fn new(registry: &Arc<Registry>, name: Arc<str>) -> Self {
+        let answers = registry.extensions.get::<Answers>().clone();
+        if let Some(node) = registry.node.upgrade() {
             answers.serve(&node);
         }
 
         Self {
-            inner: inner.clone(),
+            registry: registry.clone(),
             answers,
             invalid_name: check_name(&name).err(),
-            destinations: Mutex::new(Destinations::new(inner, name.clone())),
+            destinations: Mutex::new(Destinations::new(registry, name.clone())),
             name,
             warnings: LogLimiter::new(1, Duration::from_secs(60)),
         }
     }
 
     pub(crate) fn owner(&self, slot: Slot) -> Option<HostId> {
-        lock(&self.destinations).owner(&self.inner, slot).cloned()
+        lock(&self.destinations).owner(&self.registry, slot).cloned()
     }
 
     /// Retries a request until it succeeds, fails permanently, has an unknown outcome or times out.
@@ -176,7 +176,7 @@ impl Route {
     /// Returns the error of a request that is not retried any more, and logs the limit that it has met.
     #[cold]
     fn give_up(&self, kind: &'static str, last_host: Option<NodeId>, reason: NotHandled) -> KeyedError {
-        let Some(node) = self.inner.node.upgrade() else { return KeyedError::Never(reason) };
+        let Some(node) = self.registry.node.upgrade() else { return KeyedError::Never(reason) };
         let Some(host) = last_host else { return KeyedError::Never(reason) };
         if reason == NO_HANDLER {
             return KeyedError::Never(self.no_handler(kind, &host));
@@ -205,14 +205,14 @@ impl Route {
     fn no_handler(&self, kind: &'static str, host: &NodeId) -> NotHandled {
         // A refused deletion is no sign of a difference between the application's releases.
         if kind != DeleteState::KIND
-            && let Some(node) = self.inner.node.upgrade()
+            && let Some(node) = self.registry.node.upgrade()
         {
             report_unhandled(&node, host, kind);
         }
 
         let error = NotHandled::NoHandler { kind, node: host.clone() };
         if self.warnings.allow(kind, Instant::now().into_std()).is_some() {
-            let node = self.inner.read().id.clone();
+            let node = self.registry.read().id.clone();
             tracing::warn!(
                 name: LogCause::MessageTypes.event_name(),
                 node = %node.name(), name = %self.name, %error,
@@ -277,20 +277,20 @@ impl Route {
 
     /// Returns the peer handle for the target of a `redirect`, or else for the slot's owner.
     fn peer(&self, slot: Slot, redirect: Option<HostId>) -> Result<Peer, Failure> {
-        let Some(node) = self.inner.node.upgrade().filter(Cluster::is_running) else {
+        let Some(node) = self.registry.node.upgrade().filter(Cluster::is_running) else {
             return Err(AskError::Send(SendError::Stopped).into());
         };
 
         let peer = match redirect {
             Some(host) => reachable_peer(&node, &host),
-            None => lock(&self.destinations).peer(&self.inner, &node, slot),
+            None => lock(&self.destinations).peer(&self.registry, &node, slot),
         };
         peer.map_err(Failure::Temporary)
     }
 
     /// Returns an error if the host that accepted a request can no longer send the answer.
     fn check_present(&self, peer: &Peer) -> Result<(), AskError> {
-        let cause = match self.inner.node.upgrade().filter(Cluster::is_running) {
+        let cause = match self.registry.node.upgrade().filter(Cluster::is_running) {
             None => Cause::Stopped,
             Some(_) if peer.member().is_none() => Cause::PeerDead,
             Some(_) => return Ok(()),

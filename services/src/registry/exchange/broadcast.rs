@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Exchange;
 use super::upkeep::yield_if_many;
-use crate::registry::inner::Inner;
 use crate::registry::replica::Change;
+use crate::registry::shared::Registry;
 
 /// The minimum time between two broadcasts. Local changes are batched in the meantime.
 const BROADCAST_INTERVAL: Duration = Duration::from_millis(100);
@@ -29,14 +29,14 @@ pub(crate) struct Changes {
 
 /// Broadcasts local changes. The first change is sent immediately, and changes that follow shortly afterwards
 /// are batched.
-pub(super) async fn broadcast_changes(inner: Arc<Inner>) {
+pub(super) async fn broadcast_changes(registry: Arc<Registry>) {
     // A panic may have interrupted the previous run of this task.
-    if inner.read().needs_broadcast() {
-        inner.broadcast_needed.notify_one();
+    if registry.read().needs_broadcast() {
+        registry.broadcast_needed.notify_one();
     }
     loop {
-        inner.broadcast_needed.notified().await;
-        while broadcast_page(&inner) {
+        registry.broadcast_needed.notified().await;
+        while broadcast_page(&registry) {
             tokio::task::yield_now().await;
         }
         tokio::time::sleep(BROADCAST_INTERVAL).await;
@@ -44,14 +44,14 @@ pub(super) async fn broadcast_changes(inner: Arc<Inner>) {
 }
 
 /// Broadcasts the next page of local changes, if there are any. Returns whether more changes remain.
-fn broadcast_page(inner: &Inner) -> bool {
-    let mut state = inner.write();
+fn broadcast_page(registry: &Registry) -> bool {
+    let mut state = registry.write();
     if !state.needs_broadcast() {
         return false;
     }
 
     // If the changes have been evicted from the log, the broadcast is empty and carries only the next version.
-    let (first, changes) = state.registry.local_changes(&state.id, state.first_unsent_version);
+    let (first, changes) = state.table.local_changes(&state.id, state.first_unsent_version);
     // Only a broadcast of new changes is recorded, because `announce_if_missed` looks for missed changes.
     if state.has_unsent_changes() {
         state.last_broadcast = Some(now());
@@ -61,7 +61,7 @@ fn broadcast_page(inner: &Inner) -> bool {
     let has_more = state.needs_broadcast();
     drop(state);
 
-    let Some(node) = inner.node.upgrade() else { return false };
+    let Some(node) = registry.node.upgrade() else { return false };
     tracing::trace!(first, count = changes.len(), "broadcasting registry changes");
     // A peer that misses this broadcast detects the gap at the next broadcast or push/pull.
     let _ = broadcast_now(&node, &Changes { first, changes });
@@ -70,8 +70,8 @@ fn broadcast_page(inner: &Inner) -> bool {
 
 /// Broadcasts the version of the local entries if a member that was suspected or dead may have missed a change. The
 /// member pulls from only one peer, which may have missed the same change.
-pub(super) fn announce_if_missed(inner: &Inner, member: &NodeId) {
-    let mut state = inner.write();
+pub(super) fn announce_if_missed(registry: &Registry, member: &NodeId) {
+    let mut state = registry.write();
     let last_response = state.reachability.last_response(member);
     let may_have_missed = state
         .last_broadcast
@@ -79,7 +79,7 @@ pub(super) fn announce_if_missed(inner: &Inner, member: &NodeId) {
     if may_have_missed {
         state.must_announce = true;
         // This releases the lock, and wakes the broadcast task.
-        inner.finish_change(state, Vec::new());
+        registry.finish_change(state, Vec::new());
     }
 }
 
@@ -89,9 +89,8 @@ impl Handler<FromPeer<Changes>> for Exchange {
         let Changes { first, changes } = msg;
         yield_if_many(changes.len(), ctx);
 
-        let Some(inner) = self.inner.upgrade() else { return };
-        let is_applied =
-            inner.change(|registry, events| registry.apply_changes(&from, first, changes, events));
+        let Some(registry) = self.registry.upgrade() else { return };
+        let is_applied = registry.change(|table, events| table.apply_changes(&from, first, changes, events));
         if !is_applied {
             self.pull(None, ctx);
         }

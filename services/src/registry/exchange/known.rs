@@ -14,9 +14,9 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use super::{Changes, Exchange, Pull, REQUEST_TIMEOUT};
-use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
 use crate::registry::replica::NodeVersion;
+use crate::registry::shared::Registry;
 
 /// The initial delay before a confirmation request to a member is retried. The delay doubles after each
 /// retry.
@@ -82,7 +82,7 @@ impl Registration {
     pub fn known(&self, within: Duration) -> impl Future<Output = Result<(), NotKnown>> + Send + use<> {
         // The requests start now, even if the returned future is polled later.
         let confirmations = match &self.services {
-            Some(inner) => request_confirmations(inner, self.number(), within),
+            Some(registry) => request_confirmations(registry, self.number(), within),
             None => Err(Stopped),
         };
 
@@ -108,20 +108,20 @@ struct Confirmation {
 
 /// Spawns one task for each peer, which waits until that peer has applied the local changes up to `version`.
 fn request_confirmations(
-    inner: &Arc<Inner>,
+    registry: &Arc<Registry>,
     version: u64,
     timeout: Duration,
 ) -> Result<Vec<Confirmation>, Stopped> {
     let deadline = Instant::from_std(after(timeout));
-    let node = inner.node.upgrade().ok_or(Stopped)?;
+    let node = registry.node.upgrade().ok_or(Stopped)?;
 
     let mut confirmations = Vec::new();
     for peer in node.peers() {
         let member = peer.id().clone();
-        let inner = inner.clone();
+        let registry = registry.clone();
         let (sender, result) = oneshot::channel();
         node.spawn(async move {
-            let is_confirmed = confirm_with_retries(&inner, &peer, version, deadline).await;
+            let is_confirmed = confirm_with_retries(&registry, &peer, version, deadline).await;
             let _ = sender.send(is_confirmed);
         })?;
         confirmations.push(Confirmation { member, result });
@@ -131,7 +131,7 @@ fn request_confirmations(
 
 /// Ensures that a peer has applied the local changes up to `version`, or is no longer a member. Returns `false` if
 /// neither happens before `deadline`.
-async fn confirm_with_retries(inner: &Inner, peer: &Peer, version: u64, deadline: Instant) -> bool {
+async fn confirm_with_retries(registry: &Registry, peer: &Peer, version: u64, deadline: Instant) -> bool {
     let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     while peer.member().is_some() {
         let time_left = deadline.saturating_duration_since(Instant::now());
@@ -139,10 +139,10 @@ async fn confirm_with_retries(inner: &Inner, peer: &Peer, version: u64, deadline
             return false;
         }
 
-        match has_changes(inner, peer, version, time_left.min(REQUEST_TIMEOUT)).await {
+        match has_changes(registry, peer, version, time_left.min(REQUEST_TIMEOUT)).await {
             Ok(true) => return true,
             // The broadcast is delayed or lost.
-            Ok(false) => resend_changes(inner, peer, version),
+            Ok(false) => resend_changes(registry, peer, version),
             Err(error) => {
                 tracing::debug!(member = %peer.id(), %error, "failed to confirm a registration with a peer");
             }
@@ -156,7 +156,12 @@ async fn confirm_with_retries(inner: &Inner, peer: &Peer, version: u64, deadline
 }
 
 /// Asks a peer whether it has applied the local changes up to `version`.
-async fn has_changes(inner: &Inner, peer: &Peer, version: u64, timeout: Duration) -> Result<bool, AskError> {
+async fn has_changes(
+    registry: &Registry,
+    peer: &Peer,
+    version: u64,
+    timeout: Duration,
+) -> Result<bool, AskError> {
     let response = peer.ask(&HasChanges(version), timeout).await;
     if response != Err(NO_HANDLER) {
         return response;
@@ -164,7 +169,7 @@ async fn has_changes(inner: &Inner, peer: &Peer, version: u64, timeout: Duration
 
     // Older releases have no handler for `HasChanges`. They do handle `Pull`, and return an update only if they have
     // something newer than the previous version.
-    let local_id = inner.read().id.clone();
+    let local_id = registry.read().id.clone();
     let previous = NodeVersion {
         name: local_id.name().into(),
         run: local_id.run(),
@@ -180,9 +185,9 @@ async fn has_changes(inner: &Inner, peer: &Peer, version: u64, timeout: Duration
 }
 
 /// Sends the local changes from `version` onwards directly to one peer.
-fn resend_changes(inner: &Inner, peer: &Peer, version: u64) {
-    let state = inner.read();
-    let (first, changes) = state.registry.local_changes(&state.id, version);
+fn resend_changes(registry: &Registry, peer: &Peer, version: u64) {
+    let state = registry.read();
+    let (first, changes) = state.table.local_changes(&state.id, version);
     drop(state);
 
     let _ = unlogged(peer.clone()).send(&Changes { first, changes });
@@ -191,8 +196,8 @@ fn resend_changes(inner: &Inner, peer: &Peer, version: u64) {
 impl Handler<FromPeer<HasChanges>> for Exchange {
     type Result = bool;
     fn handle(&mut self, request: FromPeer<HasChanges>, _: &mut Context<Self>) -> bool {
-        let Some(inner) = self.inner.upgrade() else { return false };
+        let Some(registry) = self.registry.upgrade() else { return false };
         let HasChanges(version) = request.msg;
-        inner.read().registry.has_reached(&request.from, version)
+        registry.read().table.has_reached(&request.from, version)
     }
 }

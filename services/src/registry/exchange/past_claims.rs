@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Exchange, REQUEST_TIMEOUT};
 use crate::registry::claims::{ClaimKey, END_TIME_TOLERANCE, EndedClaim};
-use crate::registry::inner::Inner;
+use crate::registry::shared::Registry;
 
 /// The approximate maximum size of the claims in one response, in bytes.
 const MAX_PAGE_BYTES: usize = 32 << 10;
@@ -54,11 +54,11 @@ struct PastClaim {
 impl Handler<PullClaims> for Exchange {
     type Result = PastClaims;
     fn handle(&mut self, request: PullClaims, _: &mut Context<Self>) -> PastClaims {
-        let Some(inner) = self.inner.upgrade() else { return PastClaims::default() };
+        let Some(registry) = self.registry.upgrade() else { return PastClaims::default() };
         let now = now();
         let since = request.within.and_then(|millis| now.checked_sub(Duration::from_millis(millis)));
 
-        let state = inner.read();
+        let state = registry.read();
         let mut remaining = state.ended_claims.since(request.after.as_ref(), since).peekable();
         let mut claims = Vec::new();
         let mut page_bytes = 0;
@@ -82,11 +82,11 @@ impl Exchange {
     /// Fetches from a peer the claims that ended after `since`. If `since` is `None`, fetches all ended
     /// claims and then marks the local registry as complete.
     pub(super) fn pull_claims(&self, from: &NodeId, since: Option<Instant>, ctx: &mut Context<Self>) {
-        let Some(inner) = self.inner.upgrade() else { return };
-        let Some(peer) = inner.node.upgrade().and_then(|node| node.peer(from)) else { return };
+        let Some(registry) = self.registry.upgrade() else { return };
+        let Some(peer) = registry.node.upgrade().and_then(|node| node.peer(from)) else { return };
         let max_age = since.map(|since| now().saturating_duration_since(since) + END_TIME_TOLERANCE);
 
-        let fetch = fetch_claims(inner, peer, max_age).into_actor(self);
+        let fetch = fetch_claims(registry, peer, max_age).into_actor(self);
         ctx.spawn(fetch.map(move |(), this, _| {
             if since.is_none() {
                 this.try_mark_complete();
@@ -96,7 +96,7 @@ impl Exchange {
 }
 
 /// Fetches and stores the claims that ended at most `max_age` ago, page by page. Stops if a request fails.
-async fn fetch_claims(inner: Arc<Inner>, peer: Peer, max_age: Option<Duration>) {
+async fn fetch_claims(registry: Arc<Registry>, peer: Peer, max_age: Option<Duration>) {
     let within = max_age.map(|max_age| max_age.as_millis() as u64);
     let mut after = None;
     loop {
@@ -108,7 +108,7 @@ async fn fetch_claims(inner: Arc<Inner>, peer: Peer, max_age: Option<Duration>) 
         for PastClaim { name, kind, number: priority, died: has_died, ago } in page.claims {
             let ended_at = now().checked_sub(Duration::from_millis(ago)).unwrap_or_else(now);
             let ended = EndedClaim { priority, node: None, ended_at, has_died, unresponsive_since: None };
-            inner.learn_ended_claim((name, kind), ended);
+            registry.learn_ended_claim((name, kind), ended);
         }
         if !page.more {
             return;

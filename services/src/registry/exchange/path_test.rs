@@ -38,7 +38,7 @@ impl Handler<FromPeer<PathTest>> for Exchange {
     type Result = ResponseFuture<bool>;
 
     fn handle(&mut self, request: FromPeer<PathTest>, _: &mut Context<Self>) -> Self::Result {
-        let node = self.inner.upgrade().and_then(|inner| inner.node.upgrade());
+        let node = self.registry.upgrade().and_then(|registry| registry.node.upgrade());
         let sender = node.and_then(|node| node.peer(&request.from));
 
         Box::pin(async move {

@@ -23,22 +23,22 @@ impl Exchange {
     /// Applies the remaining effects of membership changes: ends the claims that have lost their quorum, and shows or
     /// hides the entries of the members.
     pub(super) fn settle(&mut self, ctx: &mut Context<Self>) {
-        let Some(inner) = self.inner.upgrade() else { return };
-        let has_more_claims = inner.end_claims_without_quorum();
+        let Some(registry) = self.registry.upgrade() else { return };
+        let has_more_claims = registry.end_claims_without_quorum();
         // A slice that is already scheduled calls this method again.
         if self.is_settling {
             return;
         }
-        let is_done = !has_more_claims && inner.read().registry.is_settled();
+        let is_done = !has_more_claims && registry.read().table.is_settled();
         if is_done {
             return;
         }
 
         self.is_settling = true;
         ctx.run_later(SLICE_INTERVAL, move |this, ctx| {
-            let mut state = inner.write();
+            let mut state = registry.write();
             let removed = state.settle();
-            inner.finish_change(state, removed);
+            registry.finish_change(state, removed);
 
             this.is_settling = false;
             this.settle(ctx);
@@ -47,9 +47,9 @@ impl Exchange {
 
     /// Ends the registrations of the stopped actors, starting at the registration number `first`.
     pub(super) fn withdraw_stopped(&mut self, first: u64, ctx: &mut Context<Self>) {
-        let Some(inner) = self.inner.upgrade() else { return };
+        let Some(registry) = self.registry.upgrade() else { return };
 
-        let state = inner.read();
+        let state = registry.read();
         let mut stopped = Vec::new();
         let mut next_slice = None;
         for (checked, (&number, actor)) in state.local_actors.range(first..).enumerate() {
@@ -64,7 +64,7 @@ impl Exchange {
         drop(state);
 
         for number in stopped {
-            inner.withdraw_stopped(number);
+            registry.withdraw_stopped(number);
         }
 
         self.is_withdrawing = next_slice.is_some();

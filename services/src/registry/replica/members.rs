@@ -2,7 +2,7 @@
 //! which makes them available to lookups. They are *unlisted* when the member is gone.
 //!
 //! A node may have 100,000 entries. One call therefore changes at most [`SLICE`] of them, and
-//! [`settle`](Registry::settle) continues with the rest. A node is *unsettled* until all its entries are done. A
+//! [`settle`](EntryTable::settle) continues with the rest. A node is *unsettled* until all its entries are done. A
 //! [`Boundary`] records how far the work has got.
 
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use actix_memberlist::NodeId;
 
-use super::{Event, RETENTION, Registry, SLICE};
+use super::{EntryTable, Event, RETENTION, SLICE};
 use crate::registry::entry::{Ended, Entry};
 
 /// The unused KINDs are dropped only if more than this many KINDs are interned.
@@ -71,7 +71,7 @@ impl Boundary {
     }
 }
 
-impl Registry {
+impl EntryTable {
     /// Marks a node as a present member. Its entries become visible, and the entries of its earlier instances
     /// are removed.
     pub(crate) fn mark_present(&mut self, node: &NodeId, now: Instant, events: &mut Vec<Event>) {

@@ -15,18 +15,18 @@ fn up(name: &str, role: Role) -> Change {
 }
 
 /// Returns the registries of `count` nodes that all know each other.
-fn nodes(count: usize) -> Vec<Registry> {
-    let mut registries: Vec<_> = (0..count).map(|_| Registry::new(1 << 30)).collect();
-    for registry in &mut registries {
+fn nodes(count: usize) -> Vec<EntryTable> {
+    let mut registries: Vec<_> = (0..count).map(|_| EntryTable::new(1 << 30)).collect();
+    for table in &mut registries {
         for index in 0..count {
-            registry.mark_present(&id(index), Instant::now(), &mut Vec::new());
+            table.mark_present(&id(index), Instant::now(), &mut Vec::new());
         }
     }
     registries
 }
 
 /// Makes node `to` pull all missing entries from node `from`, page by page.
-fn pull(nodes: &mut [Registry], to: usize, from: usize) {
+fn pull(nodes: &mut [EntryTable], to: usize, from: usize) {
     for _ in 0..1000 {
         let (updates, more) = nodes[from].missing_updates(&nodes[to].digest(), true);
         for update in updates {
@@ -40,9 +40,9 @@ fn pull(nodes: &mut [Registry], to: usize, from: usize) {
 }
 
 /// Returns the name, node and number of each visible entry.
-fn visible(registry: &Registry) -> Vec<(String, NodeId, u64)> {
+fn visible(table: &EntryTable) -> Vec<(String, NodeId, u64)> {
     let all = Pattern::parse("*").unwrap();
-    registry
+    table
         .matching(&all, None)
         .map(|entry| (entry.name().to_owned(), entry.node.clone(), entry.number))
         .collect()
@@ -60,10 +60,10 @@ fn track_events(known: &mut BTreeSet<(NodeId, u64)>, events: Vec<Event>, seed: u
 }
 
 /// Settles a registry. Returns the number of entries whose reachability was reported.
-fn settle(registry: &mut Registry, events: &mut Vec<Event>) -> usize {
+fn settle(table: &mut EntryTable, events: &mut Vec<Event>) -> usize {
     let mut reported = 0;
-    while !registry.is_settled() {
-        reported += registry.settle(events).len();
+    while !table.is_settled() {
+        reported += table.settle(events).len();
     }
     reported
 }
@@ -164,10 +164,10 @@ fn lower_claim_number_wins_and_the_loser_succeeds_it() {
             all[n].change_local(&id(n), up("leader", Role::Claim(n as u64)), &mut events);
             assert!(matches!(&events.pop(), Some(Event::Up(_))));
         }
-        for (to, registry) in all.iter_mut().enumerate() {
+        for (to, table) in all.iter_mut().enumerate() {
             for from in [first, second] {
                 if to != from {
-                    registry.apply_changes(
+                    table.apply_changes(
                         &id(from),
                         1,
                         vec![up("leader", Role::Claim(from as u64))],
@@ -175,7 +175,7 @@ fn lower_claim_number_wins_and_the_loser_succeeds_it() {
                     );
                 }
             }
-            assert_eq!(visible(registry), [("leader".into(), id(1), 1)], "{to}");
+            assert_eq!(visible(table), [("leader".into(), id(1), 1)], "{to}");
         }
         let replaced =
             events.iter().filter(|e| matches!(e, Event::Down(e, Ended::Replaced) if e.node == id(2)));
@@ -192,77 +192,72 @@ fn lower_claim_number_wins_and_the_loser_succeeds_it() {
 
 #[test]
 fn entries_are_visible_while_their_node_is_present_and_are_dropped_later() {
-    let mut registry = Registry::new(1 << 20);
+    let mut table = EntryTable::new(1 << 20);
     let mut events = Vec::new();
     let start = Instant::now();
 
-    assert!(registry.apply_changes(&id(1), 1, vec![up("a", Role::Actor)], &mut events));
-    assert_eq!((visible(&registry).len(), registry.len()), (0, 0), "the node is not a member yet");
-    registry.mark_present(&id(1), start, &mut events);
-    registry.mark_gone(&id(1), Ended::NodeDead, start, &mut events);
-    registry.mark_present(&id(1), start, &mut events);
+    assert!(table.apply_changes(&id(1), 1, vec![up("a", Role::Actor)], &mut events));
+    assert_eq!((visible(&table).len(), table.len()), (0, 0), "the node is not a member yet");
+    table.mark_present(&id(1), start, &mut events);
+    table.mark_gone(&id(1), Ended::NodeDead, start, &mut events);
+    table.mark_present(&id(1), start, &mut events);
     let kinds: Vec<_> = events.iter().map(|event| matches!(event, Event::Up(_))).collect();
     assert_eq!(kinds, [true, false, true]);
-    assert_eq!(registry.unconfirmed(), [id(1)], "the node's entries may have changed while it was absent");
-    registry.mark_gone(&id(1), Ended::NodeLeft, start, &mut events);
-    registry.forget_expired(start + RETENTION / 2);
-    assert!(registry.knows(&id(1)));
-    registry.forget_expired(start + RETENTION);
-    assert_eq!((registry.knows(&id(1)), registry.bytes()), (false, 0));
+    assert_eq!(table.unconfirmed(), [id(1)], "the node's entries may have changed while it was absent");
+    table.mark_gone(&id(1), Ended::NodeLeft, start, &mut events);
+    table.forget_expired(start + RETENTION / 2);
+    assert!(table.knows(&id(1)));
+    table.forget_expired(start + RETENTION);
+    assert_eq!((table.knows(&id(1)), table.bytes()), (false, 0));
 }
 
 #[test]
 fn entries_are_unreachable_with_their_node_until_it_answers_or_is_gone() {
-    let mut registry = Registry::new(1 << 20);
+    let mut table = EntryTable::new(1 << 20);
     let mut events = Vec::new();
     let now = Instant::now();
 
-    registry.mark_present(&id(1), now, &mut events);
-    registry.apply_changes(&id(1), 1, vec![up("a", Role::Actor)], &mut events);
-    let states = |registry: &Registry| {
+    table.mark_present(&id(1), now, &mut events);
+    table.apply_changes(&id(1), 1, vec![up("a", Role::Actor)], &mut events);
+    let states = |table: &EntryTable| {
         let all = Pattern::parse("*").unwrap();
-        registry.matching(&all, None).map(|entry| entry.is_unreachable()).collect::<Vec<_>>()
+        table.matching(&all, None).map(|entry| entry.is_unreachable()).collect::<Vec<_>>()
     };
     assert_eq!(
-        (registry.set_unreachable(&id(1), true).len(), registry.set_unreachable(&id(1), true).len()),
+        (table.set_unreachable(&id(1), true).len(), table.set_unreachable(&id(1), true).len()),
         (1, 0)
     );
     // A peer may report another entry in the meantime.
-    registry.apply_changes(&id(1), 2, vec![up("b", Role::Actor)], &mut events);
-    assert_eq!(states(&registry), [true, true]);
-    assert_eq!((registry.set_unreachable(&id(1), false).len(), states(&registry)), (2, vec![false, false]));
-    registry.set_unreachable(&id(1), true);
-    registry.mark_gone(&id(1), Ended::NodeDead, now, &mut events);
-    assert!(registry.set_unreachable(&id(1), true).is_empty());
-    registry.mark_present(&id(1), now, &mut events);
-    assert_eq!(states(&registry), [false, false]);
+    table.apply_changes(&id(1), 2, vec![up("b", Role::Actor)], &mut events);
+    assert_eq!(states(&table), [true, true]);
+    assert_eq!((table.set_unreachable(&id(1), false).len(), states(&table)), (2, vec![false, false]));
+    table.set_unreachable(&id(1), true);
+    table.mark_gone(&id(1), Ended::NodeDead, now, &mut events);
+    assert!(table.set_unreachable(&id(1), true).is_empty());
+    table.mark_present(&id(1), now, &mut events);
+    assert_eq!(states(&table), [false, false]);
 }
 
 #[test]
 fn new_instance_ends_the_entries_of_the_previous_instance() {
-    let mut registry = Registry::new(1 << 20);
+    let mut table = EntryTable::new(1 << 20);
     let mut events = Vec::new();
     let now = Instant::now();
 
-    registry.mark_present(&NodeId::new("a", 1), now, &mut events);
-    registry.apply_changes(&NodeId::new("a", 1), 1, vec![up("x", Role::Actor)], &mut events);
-    registry.mark_present(&NodeId::new("a", 2), now, &mut events);
+    table.mark_present(&NodeId::new("a", 1), now, &mut events);
+    table.apply_changes(&NodeId::new("a", 1), 1, vec![up("x", Role::Actor)], &mut events);
+    table.mark_present(&NodeId::new("a", 2), now, &mut events);
     assert!(matches!(&events[..], [Event::Up(_), Event::Down(_, Ended::NodeDead)]), "{events:?}");
 }
 
 #[test]
 #[ignore = "slow without optimization; .ci/run quick runs it"]
 fn registry_withstands_impossible_updates() {
-    let mut registry = nodes(2).remove(0);
+    let mut table = nodes(2).remove(0);
     let record = || Record { name: "a".into(), kind: "quote/1".into(), label: None, role: Role::Actor };
     let mut events = Vec::new();
     for first in [0, 1, 2, u64::MAX] {
-        registry.apply_changes(
-            &id(1),
-            first,
-            vec![Change::Down(u64::MAX), Change::Up(record())],
-            &mut events,
-        );
+        table.apply_changes(&id(1), first, vec![Change::Down(u64::MAX), Change::Up(record())], &mut events);
     }
     let known = |version, covered| NodeVersion { name: "n1".into(), run: 2, version, covered };
     for version in [0, 1, u64::MAX] {
@@ -271,89 +266,89 @@ fn registry_withstands_impossible_updates() {
                 for ends in [true, false] {
                     let entries = numbers.iter().map(|number| (*number, record())).collect();
                     let payload = UpdatePayload::Page { version, after, entries, ends };
-                    registry.apply_update(Update { name: "n1".into(), run: 2, payload }, &mut events);
-                    registry.missing_updates(&[known(version, Some(after)), known(version, None)], true);
+                    table.apply_update(Update { name: "n1".into(), run: 2, payload }, &mut events);
+                    table.missing_updates(&[known(version, Some(after)), known(version, None)], true);
                 }
             }
         }
     }
     // Changes of unknown nodes are kept only up to a limit.
     for run in 0..10_000 {
-        registry.apply_changes(&NodeId::new("stranger", run + 1), 1, vec![up("a", Role::Actor)], &mut events);
+        table.apply_changes(&NodeId::new("stranger", run + 1), 1, vec![up("a", Role::Actor)], &mut events);
     }
-    assert!(registry.nodes.len() < 2000);
+    assert!(table.nodes.len() < 2000);
     // Only the owner is authoritative for its version.
-    registry.record_digest(&[known(u64::MAX, None)]);
-    assert!(registry.incomplete().contains(&id(1)));
-    registry.nodes.get_mut(&id(1)).unwrap().snapshot_cursor = None;
-    let announced = registry.announced_version(&id(1));
-    registry.record_final_response(&id(1), announced - 1);
-    assert!(registry.incomplete().contains(&id(1)), "a higher version was announced after the request");
-    registry.record_final_response(&id(1), announced);
-    assert_eq!(registry.incomplete(), []);
+    table.record_digest(&[known(u64::MAX, None)]);
+    assert!(table.incomplete().contains(&id(1)));
+    table.nodes.get_mut(&id(1)).unwrap().snapshot_cursor = None;
+    let announced = table.announced_version(&id(1));
+    table.record_final_response(&id(1), announced - 1);
+    assert!(table.incomplete().contains(&id(1)), "a higher version was announced after the request");
+    table.record_final_response(&id(1), announced);
+    assert_eq!(table.incomplete(), []);
 }
 
 #[test]
 fn full_registry_applies_removals_and_frees_dead_instances() {
-    let mut registry = Registry::new(10_000);
+    let mut table = EntryTable::new(10_000);
     let mut events = Vec::new();
     let now = Instant::now();
 
     for run in 1..20 {
         let node = NodeId::new("a", run);
-        registry.mark_present(&node, now, &mut events);
+        table.mark_present(&node, now, &mut events);
         let all = (0..30).map(|i| up(&format!("{run}/{i}"), Role::Actor)).collect();
-        assert!(registry.apply_changes(&node, 1, all, &mut events));
-        assert_eq!(registry.len(), 30, "{run}");
+        assert!(table.apply_changes(&node, 1, all, &mut events));
+        assert_eq!(table.len(), 30, "{run}");
     }
     let node = NodeId::new("a", 19);
     // Entries beyond a node's size limit are skipped, and later changes still apply.
-    registry.apply_changes(
+    table.apply_changes(
         &node,
         31,
         (0..100).map(|i| up(&format!("more/{i}"), Role::Actor)).collect(),
         &mut events,
     );
-    assert!(registry.len() < 50 && registry.incomplete().is_empty());
-    registry.apply_changes(&node, 131, (1..=130).map(Change::Down).collect(), &mut events);
-    assert_eq!((registry.len(), registry.bytes(), registry.nodes.len()), (0, 0, 1));
+    assert!(table.len() < 50 && table.incomplete().is_empty());
+    table.apply_changes(&node, 131, (1..=130).map(Change::Down).collect(), &mut events);
+    assert_eq!((table.len(), table.bytes(), table.nodes.len()), (0, 0, 1));
 }
 
 #[test]
 fn changes_that_left_the_log_are_replaced_by_the_next_number() {
-    let mut registry = Registry::new(1 << 20);
+    let mut table = EntryTable::new(1 << 20);
     let local_id = id(1);
     let mut events = Vec::new();
 
-    registry.mark_present(&local_id, Instant::now(), &mut events);
+    table.mark_present(&local_id, Instant::now(), &mut events);
     for i in 0..1000 {
-        registry.change_local(&local_id, up("a", Role::Actor), &mut events);
-        registry.change_local(&local_id, Change::Down(2 * i + 1), &mut events);
+        table.change_local(&local_id, up("a", Role::Actor), &mut events);
+        table.change_local(&local_id, Change::Down(2 * i + 1), &mut events);
     }
-    assert_eq!(registry.local_changes(&local_id, 1), (2001, Vec::new()));
-    let (first, last) = registry.local_changes(&local_id, 2000);
+    assert_eq!(table.local_changes(&local_id, 1), (2001, Vec::new()));
+    let (first, last) = table.local_changes(&local_id, 2000);
     assert_eq!((first, last), (2000, vec![Change::Down(1999)]));
 }
 
 #[test]
 fn node_with_many_entries_may_return_before_they_are_all_hidden() {
-    let mut registry = Registry::new(1 << 30);
+    let mut table = EntryTable::new(1 << 30);
     let mut events = Vec::new();
     let now = Instant::now();
 
-    registry.mark_present(&id(1), now, &mut events);
-    registry.apply_changes(&id(1), 1, vec![up("a", Role::Actor); 3 * SLICE], &mut events);
-    assert_eq!(registry.set_unreachable(&id(1), true).len(), SLICE);
-    assert_eq!(settle(&mut registry, &mut events), 2 * SLICE);
+    table.mark_present(&id(1), now, &mut events);
+    table.apply_changes(&id(1), 1, vec![up("a", Role::Actor); 3 * SLICE], &mut events);
+    assert_eq!(table.set_unreachable(&id(1), true).len(), SLICE);
+    assert_eq!(settle(&mut table, &mut events), 2 * SLICE);
 
     events.clear();
-    registry.mark_gone(&id(1), Ended::NodeDead, now, &mut events);
-    registry.settle(&mut events);
-    assert_eq!((events.len(), visible(&registry).len()), (2 * SLICE, SLICE));
-    registry.mark_present(&id(1), now, &mut events);
-    assert!(!registry.shows_all_members() && !registry.has_reached(&id(1), 1));
+    table.mark_gone(&id(1), Ended::NodeDead, now, &mut events);
+    table.settle(&mut events);
+    assert_eq!((events.len(), visible(&table).len()), (2 * SLICE, SLICE));
+    table.mark_present(&id(1), now, &mut events);
+    assert!(!table.shows_all_members() && !table.has_reached(&id(1), 1));
     // Only the entries that never ended were still known as unreachable.
-    assert_eq!(settle(&mut registry, &mut events), SLICE);
-    assert_eq!((events.len(), visible(&registry).len()), (4 * SLICE, 3 * SLICE));
-    assert!(registry.shows_all_members());
+    assert_eq!(settle(&mut table, &mut events), SLICE);
+    assert_eq!((events.len(), visible(&table).len()), (4 * SLICE, 3 * SLICE));
+    assert!(table.shows_all_members());
 }

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use actix_memberlist::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::{Change, Event, NodeEntries, Registry, SLICE};
+use super::{Change, EntryTable, Event, NodeEntries, SLICE};
 use crate::registry::entry::{Entry, Record};
 
 /// The maximum size of the changes or entries in one message, in bytes. A message of this size is processed
@@ -102,7 +102,7 @@ pub(crate) enum UpdatePayload {
     Page { version: u64, after: u64, entries: Vec<(u64, Record)>, ends: bool },
 }
 
-impl Registry {
+impl EntryTable {
     /// Applies consecutive changes to a node's entries, of which the first has version `first`. If there are
     /// no changes, the call only records that the node's next change will have that version. Returns `false`
     /// if the changes must be pulled instead, for example because earlier changes are missing.

@@ -26,7 +26,7 @@ use actix_memberlist::{
 use tokio::time::sleep;
 
 use super::PREFIX;
-use crate::registry::inner::Inner;
+use crate::registry::shared::Registry;
 use crate::scheduler::record::Record;
 
 /// How long to wait for a write of the job's record to be flushed. A flush replicates the write to the other
@@ -66,10 +66,10 @@ pub(in crate::scheduler) struct MapStore {
 }
 
 impl MapStore {
-    pub(in crate::scheduler) fn new(inner: &Inner, job: &str, options: MapOptions) -> Self {
+    pub(in crate::scheduler) fn new(registry: &Registry, job: &str, options: MapOptions) -> Self {
         // Records merge by their content, so they must be visible even if the local clock is behind.
         let options = options.accept_future_writes();
-        Self { node: inner.node.clone(), name: format!("{PREFIX}{job}"), options, map: RefCell::default() }
+        Self { node: registry.node.clone(), name: format!("{PREFIX}{job}"), options, map: RefCell::default() }
     }
 
     fn node(&self) -> Result<Cluster, ShareError> {

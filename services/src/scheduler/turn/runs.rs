@@ -155,7 +155,7 @@ impl Turn<'_> {
 
     /// Calls the application's closure. Meanwhile, forwards stop requests to it, and executes operators' commands.
     async fn call_job(&self, record: &Record, call: Call, work: &mut impl Work) -> RunEnd {
-        let _in_progress = NodeSingletons::of(self.mode.inner()).begin_run(&self.job.settings.name);
+        let _in_progress = NodeSingletons::of(self.mode.registry()).begin_run(&self.job.settings.name);
         // The run gets a channel of its own, which starts with any stop request that the turn already has.
         let stop = watch::Sender::new(*self.stop.borrow());
         let run = Run {

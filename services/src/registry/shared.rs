@@ -1,6 +1,6 @@
 //! The registry state that all handles of a node share, and the side effects of changing it.
 //!
-//! A change is made while [`State`] is locked. Its side effects run afterwards, in [`Inner::finish_change`], because
+//! A change is made while [`State`] is locked. Its side effects run afterwards, in [`Registry::finish_change`], because
 //! they may run application code.
 //!
 //! A *claim* is a registration that owns its name exclusively. If two nodes claim the same name, the lower priority
@@ -20,12 +20,12 @@ use super::claims::{ClaimKey, END_TIME_TOLERANCE, EndedClaim};
 use super::entry::{Ended, Entry, Record, Role};
 use super::error::ServicesError;
 use super::extension::Extensions;
-use super::replica::{Change, Event, Registry, SLICE};
+use super::replica::{Change, EntryTable, Event, SLICE};
 use super::state::{LocalActor, State};
 use super::stopped_actors::StoppedActors;
 
 /// The shared state of a node's registry.
-pub(crate) struct Inner {
+pub(crate) struct Registry {
     /// A weak handle, so that registrations and watches do not keep the node running.
     pub(crate) node: WeakCluster,
     /// The node's start time, in seconds since 1970.
@@ -47,7 +47,7 @@ pub(crate) struct Inner {
     pub(crate) extensions: Extensions,
 }
 
-impl Inner {
+impl Registry {
     pub(crate) fn new(node: &Cluster, max_bytes: usize, extensions: Extensions) -> Self {
         Self {
             node: node.downgrade(),
@@ -101,7 +101,7 @@ impl Inner {
     }
 
     /// Changes the registry, and notifies watchers, waiters and extensions.
-    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Registry, &mut Vec<Event>) -> T) -> T {
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut EntryTable, &mut Vec<Event>) -> T) -> T {
         let mut state = self.write();
         let (result, removed) = state.change(change);
         self.finish_change(state, removed);
@@ -129,7 +129,7 @@ impl Inner {
     /// Ends the registration of a local actor that has stopped, and logs the removal.
     pub(crate) fn withdraw_stopped(&self, number: u64) {
         let state = self.read();
-        let entry = state.registry.get(&state.id, number).cloned();
+        let entry = state.table.get(&state.id, number).cloned();
         drop(state);
 
         if let Some(entry) = entry
@@ -168,7 +168,7 @@ impl Inner {
     /// Makes a local actor refuse further messages. Its entry stays, and is returned too.
     pub(crate) fn close_handler(&self, number: u64) -> Option<(Arc<Entry>, ClosingHandler)> {
         let mut state = self.write();
-        let entry = state.registry.get(&state.id, number)?.clone();
+        let entry = state.table.get(&state.id, number)?.clone();
         let handler = state.local_actors.get_mut(&number)?.handler.take()?;
         Some((entry, close_handler(handler)))
     }
@@ -250,7 +250,7 @@ fn demoted_claims(state: &State, since: Instant) -> Vec<(u64, Record)> {
     for (number, actor) in &state.local_actors {
         if let Some(claim) = &actor.claim
             && claim.claimed_at > since
-            && let Some(entry) = state.registry.get(&state.id, *number)
+            && let Some(entry) = state.table.get(&state.id, *number)
         {
             let role = Role::Claim(claim.minority_priority);
             if entry.record.role != role {
@@ -274,7 +274,7 @@ fn register_claim_again(
     removed.extend(state.change_local(Change::Down(old_number)));
 
     // The new entry's number is the version of the `Change::Up` below. Its handler must exist before peers see it.
-    let new_number = state.registry.version(&state.id) + 1;
+    let new_number = state.table.version(&state.id) + 1;
     let new_handler = actor.claim.as_ref().map(|claim| (claim.serve)(node, new_number));
     let Some(Ok(new_handler)) = new_handler else {
         // The node has stopped, so the registration ends.
