@@ -45,12 +45,12 @@ pub use crate::cluster::shutdown::requested::{RequestedShutdown, request_shutdow
 pub use crate::joining::decision::{Basis, Decision};
 pub use crate::joining::health::{DNS_ADVICE, JoinHealth, OddSide, START_PERIOD};
 pub use crate::maps::handles::LocalCopy;
+pub use crate::messaging::forwarder::{Forward, Forwarded, Waiting};
 pub use crate::messaging::handlers::{Batch, Call, CallReply, FlowGate};
 pub use crate::messaging::message_bytes::{MessageBytes, encode_message};
 pub use crate::messaging::outcome::UnseenFailures;
 pub use crate::messaging::peer::send_wait;
 pub use crate::messaging::recipients::{failure_since, is_at_limit};
-pub use crate::messaging::relay::{Forwarder, Relayed, Waiting};
 pub use crate::messaging::transfers::Transfer;
 pub use crate::messaging::type_mismatches::{Direction, TypeMismatch};
 pub use crate::metrics::topics::TopicCounters;
@@ -164,7 +164,8 @@ pub fn peer_at(cluster: &Cluster, id: NodeId, number: u64) -> Peer {
     Peer::new(id, cluster.node().messaging.clone()).into_numbered(number)
 }
 
-/// Returns a handle for one-way messages whose losses the caller repairs or reports, so that the node does not log them.
+/// Returns a handle for one-way messages whose losses the caller repairs or reports, so that the node does not log
+/// them.
 pub fn unlogged(peer: Peer) -> Peer {
     peer.into_unlogged()
 }
@@ -189,16 +190,16 @@ pub async fn ask_until<M: PeerMessage>(
     peer.node.response::<M>(response, deadline).await
 }
 
-/// Returns a `Recipient` whose messages are passed to `forwarder` on the node's thread.
+/// Returns a `Recipient` whose messages are passed to `target` on the node's thread.
 ///
 /// # Errors
 /// Returns [`Stopped`] if the node has stopped.
 pub fn recipient<M: PeerMessage<Result: Send>>(
     cluster: &Cluster,
-    forwarder: impl Forwarder<M>,
+    target: impl Forward<M>,
 ) -> Result<actix::Recipient<M>, Stopped> {
     let node = cluster.node();
-    node.messaging.relays.recipient(&node.shared, forwarder)
+    node.messaging.forwarders.recipient(&node.shared, target)
 }
 
 /// Broadcasts a message like [`Cluster::broadcast`], but does not hold it for the node's first peer.

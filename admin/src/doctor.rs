@@ -87,10 +87,10 @@ pub(crate) async fn diagnose(admin: &AdminState) -> Diagnosis {
     silent.retain(|name| responses[*name] == Err(NoReport::Silent));
 
     // A member that is cut off from this node alone often has the only finding that explains why.
-    let relayed = reports::relayed(admin, &responses, &silent).await;
+    let collected = reports::collected(admin, &responses, &silent).await;
     let reports: ReportsByName<'_> = responses
         .iter()
-        .chain(&relayed)
+        .chain(&collected)
         .filter_map(|(name, response)| Some((name.as_str(), response.as_ref().ok()?)))
         .collect();
 

@@ -2,7 +2,7 @@
 //! members.
 //!
 //! The `Ask*` types are the requests, and the [`Reporter`] actor answers them. The functions after it send the
-//! requests. In a large cluster, [`all`] divides the peers into groups, and one member of each group, the relay,
+//! requests. In a large cluster, [`all`] divides the peers into groups, and one member of each group, the collector,
 //! collects the reports of that group.
 
 use std::collections::BTreeMap;
@@ -36,13 +36,13 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 const INDIRECT_TIMEOUT: Duration = REPORT_TIMEOUT.saturating_mul(2);
 
 /// Maximum number of peers queried directly, because each query needs a connection. In larger clusters, some
-/// peers act as relays.
+/// peers act as collectors.
 const MAX_DIRECT: usize = 50;
 
-/// Maximum number of relays that are tried for one group of nodes. A relay is a member that collects the
-/// group's reports. Relays are tried one after another. If all of them fail, each node in the group is
+/// Maximum number of collectors that are tried for one group of nodes. A collector is a member that collects the
+/// group's reports. Collectors are tried one after another. If all of them fail, each node in the group is
 /// queried directly.
-const MAX_RELAY_ATTEMPTS: usize = 2;
+const MAX_COLLECTOR_ATTEMPTS: usize = 2;
 
 /// Requests a node's [`Report`]. The reply is JSON, so that other versions can ignore unknown fields.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
@@ -234,7 +234,7 @@ impl Handler<AskReports> for Reporter {
             let members = names.iter().filter_map(|name| view.get(name));
             let ids = members.map(|member| member.id.clone()).take(MAX_DIRECT).collect();
 
-            // This node is the relay, and so belongs to the group itself.
+            // This node is the collector, and so belongs to the group itself.
             let mut reports = ask_directly(&admin, ids).await;
             let local_report = Report::local(&admin);
             reports.insert(view.local().name().to_owned(), Ok(local_report));
@@ -357,17 +357,17 @@ pub(crate) async fn all(admin: &AdminState) -> Reports {
 
 /// Requests the reports of the `silent` members through a peer that has responded. Suspected members are skipped,
 /// because they would only delay the result.
-pub(crate) async fn relayed(admin: &AdminState, responses: &Reports, silent: &[&str]) -> Reports {
+pub(crate) async fn collected(admin: &AdminState, responses: &Reports, silent: &[&str]) -> Reports {
     let view = admin.node.view();
     let members =
         silent.iter().filter_map(|name| view.get(name)).filter(|member| member.state == MemberState::Alive);
     let request = AskReports { of: members.map(|member| member.name().to_owned()).collect() };
     let mut responders =
         responses.iter().filter(|(name, response)| response.is_ok() && *name != view.local().name());
-    let relay = responders.find_map(|(name, _)| peer_named(admin, name));
-    let Some(relay) = relay.filter(|_| !request.of.is_empty()) else { return Reports::new() };
+    let collector = responders.find_map(|(name, _)| peer_named(admin, name));
+    let Some(collector) = collector.filter(|_| !request.of.is_empty()) else { return Reports::new() };
 
-    let json = relay.ask(&request, INDIRECT_TIMEOUT).await.unwrap_or_default();
+    let json = collector.ask(&request, INDIRECT_TIMEOUT).await.unwrap_or_default();
     let mut reports: Reports = serde_json::from_str(&json).unwrap_or_default();
     reports.retain(|name, _| request.of.contains(name));
     // These reports are seconds younger than the others, which must not look like a wrong clock.
@@ -392,32 +392,33 @@ fn parse_report(reply: Result<String, AskError>) -> Result<Report, NoReport> {
 async fn ask_in_groups(admin: &AdminState, peers: &[NodeId]) -> Reports {
     // A group size of the square root of the member count minimizes the connections per node.
     let group_size = peers.len().isqrt().min(MAX_DIRECT);
-    let requests = peers.chunks(group_size).map(|group| ask_through_relay(admin, group));
+    let requests = peers.chunks(group_size).map(|group| ask_through_collector(admin, group));
     let reports_per_group = stream::iter(requests).buffer_unordered(MAX_DIRECT);
     reports_per_group.flat_map(stream::iter).collect().await
 }
 
-/// Collects the reports of a group of nodes. One node of the group acts as a relay. Relays may not respond,
-/// for example if they run an older version. If no relay responds, this function queries each node directly.
-async fn ask_through_relay(admin: &AdminState, group: &[NodeId]) -> Reports {
+/// Collects the reports of a group of nodes. One node of the group acts as a collector. Collectors may not respond,
+/// for example if they run an older version. If no collector responds, this function queries each node directly.
+async fn ask_through_collector(admin: &AdminState, group: &[NodeId]) -> Reports {
     let request = AskReports { of: group.iter().map(|id| id.name().to_owned()).collect() };
     let view = admin.node.view();
-    let relay_ids = group.iter().filter(|id| !view.is_unreachable(id.name())).take(MAX_RELAY_ATTEMPTS);
+    let collector_ids =
+        group.iter().filter(|id| !view.is_unreachable(id.name())).take(MAX_COLLECTOR_ATTEMPTS);
 
-    for relay_id in relay_ids {
-        let Some(relay) = admin.node.peer(relay_id) else { continue };
-        let Ok(json) = relay.ask(&request, INDIRECT_TIMEOUT).await else { continue };
-        let Ok(relayed) = serde_json::from_str(&json) else { continue };
-        return reports_of_group(group, relayed);
+    for collector_id in collector_ids {
+        let Some(collector) = admin.node.peer(collector_id) else { continue };
+        let Ok(json) = collector.ask(&request, INDIRECT_TIMEOUT).await else { continue };
+        let Ok(collected) = serde_json::from_str(&json) else { continue };
+        return reports_of_group(group, collected);
     }
     ask_directly(admin, group.to_vec()).await
 }
 
-/// Returns an entry for each node of the group. A node that the relay has omitted counts as unresponsive.
-fn reports_of_group(group: &[NodeId], mut relayed: Reports) -> Reports {
+/// Returns an entry for each node of the group. A node that the collector has omitted counts as unresponsive.
+fn reports_of_group(group: &[NodeId], mut collected: Reports) -> Reports {
     let mut reports = Reports::new();
     for id in group {
-        let report = relayed.remove(id.name()).unwrap_or(Err(NoReport::Silent));
+        let report = collected.remove(id.name()).unwrap_or(Err(NoReport::Silent));
         reports.insert(id.name().to_owned(), report);
     }
     reports

@@ -10,8 +10,8 @@ use actix_memberlist::{Cluster, PeerMessage, Stopped};
 use crate::registry::availability;
 use crate::registry::entry::{Entry, Pattern, Record, Role};
 use crate::registry::error::{NotFound, ServicesError};
+use crate::registry::forwarder;
 use crate::registry::registration::Registration;
-use crate::registry::relay;
 use crate::registry::replica::SLICE;
 use crate::registry::service::{Choice, Service};
 use crate::registry::shared::Registry;
@@ -150,7 +150,7 @@ impl Services {
         M: PeerMessage + Unpin,
         M::Result: Send,
     {
-        relay::recipient(&self.registry, name, timeout)
+        forwarder::recipient(&self.registry, name, timeout)
     }
 
     /// Returns all actors whose name matches `pattern`, including topic subscribers.

@@ -51,12 +51,12 @@ peer  peer_link  uploads
 dispatch  own_broadcasts
 local  requests
 context
-relay  function  traced_addr  address_tables
+forwarder  function  traced_addr  address_tables
 channel
 handlers
 send_queues
 answers  broadcasts  outcome  senders  subscription  traced_response  transfers
-detached  main_user  message_bytes  type_mismatches",
+affinity  detached  message_bytes  type_mismatches",
     ..NODE
 };
 
@@ -70,7 +70,7 @@ route  pump
 incoming  feed
 results  window
 queue
-slots  target  load  wakeups  blocked
+places  target  load  wakeups  blocked
 calls  context  label  request_policy
 backpressure  deadline  gate  overload  owner  progress  ticker  woken",
     ..NODE
@@ -122,8 +122,8 @@ impl Layers {
         Some((self.row(module)?, module))
     }
 
-    /// Returns the imports from a higher row, and from other modules of the same row. An import that hides its row, such
-    /// as one from the prelude or from the directory's `mod.rs`, is wrong too.
+    /// Returns the imports from a higher row, and from other modules of the same row. An import that hides its row,
+    /// such as one from the prelude or from the directory's `mod.rs`, is wrong too.
     fn wrong_imports(&self) -> Vec<String> {
         let is_wrong = |import: &Import| match (self.place(&import.from), self.place(&import.to)) {
             (Some((own_row, own)), Some((row, imported))) => own != imported && row <= own_row,

@@ -1,8 +1,8 @@
 //! Node startup: restores the state saved by the previous instance, binds the sockets, and starts the actors.
 //!
-//! The actors share their state through *contexts*, such as [`Core`], [`NodeShared`] and [`JoiningContext`]. Each context
-//! refers to earlier ones, which determines the order of the steps. The order of the random draws must not change
-//! either, because a test with a fixed seed must replay identically.
+//! The actors share their state through *contexts*, such as [`Core`], [`NodeShared`] and [`JoiningContext`]. Each
+//! context refers to earlier ones, which determines the order of the steps. The order of the random draws must not
+//! change either, because a test with a fixed seed must replay identically.
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;

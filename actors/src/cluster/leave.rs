@@ -127,7 +127,7 @@ impl HandleContext {
     /// Moves the messages of remote `Recipient`s to the send queues. Returns the number of abandoned messages.
     async fn flush_recipients(&self, deadline: Instant) -> u64 {
         let _wait = self.core.waits.begin("the messages in remote recipients".to_owned());
-        let messages = self.messaging.relays.flush(deadline).await;
+        let messages = self.messaging.forwarders.flush(deadline).await;
         if messages > 0 {
             self.core.counters.count_drops(DropReason::Undelivered, messages);
             tracing::warn!(

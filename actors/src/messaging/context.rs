@@ -7,7 +7,7 @@ use memberlist_protocol::membership::NodeId;
 use crate::context::NodeShared;
 use crate::context::actor_messages::ToTransport;
 use crate::messaging::address_tables::{ExposedActors, WatchedAddresses};
-use crate::messaging::relay::Relays;
+use crate::messaging::forwarder::Forwarders;
 use crate::messaging::send_queues::{Link, Links};
 use crate::messaging::transfers::Transfers;
 use crate::public_types::SendError;
@@ -20,7 +20,7 @@ pub(crate) struct MessagingContext {
     /// The links to peers, which carry user messages over streams.
     pub(crate) links: Links,
     /// The tasks that forward the messages of `Recipient`s to their remote destinations.
-    pub(crate) relays: Arc<Relays>,
+    pub(crate) forwarders: Arc<Forwarders>,
     /// The local actors that have an address.
     pub(crate) exposed: Arc<ExposedActors>,
     /// The addresses whose end the application waits for.
@@ -36,7 +36,7 @@ impl MessagingContext {
         Self {
             core: shared.core.clone(),
             links: Links::new(shared.core.config.total_queue_bytes),
-            relays: Arc::default(),
+            forwarders: Arc::default(),
             exposed: Arc::default(),
             watched: WatchedAddresses::default(),
             transfers: Arc::default(),

@@ -6,23 +6,23 @@
 
 pub(crate) mod address;
 pub(crate) mod address_tables;
+pub(crate) mod affinity;
 pub(crate) mod answers;
 pub(crate) mod broadcasts;
 pub(crate) mod channel;
 pub(crate) mod context;
 pub(crate) mod detached;
 pub(crate) mod dispatch;
+pub(crate) mod forwarder;
 pub(crate) mod function;
 pub(crate) mod handlers;
 pub(crate) mod local;
-pub(crate) mod main_user;
 pub(crate) mod message_bytes;
 pub(crate) mod outcome;
 pub(crate) mod own_broadcasts;
 pub(crate) mod peer;
 pub(crate) mod peer_link;
 pub(crate) mod recipients;
-pub(crate) mod relay;
 pub(crate) mod requests;
 pub(crate) mod send_queues;
 pub(crate) mod senders;

@@ -7,8 +7,8 @@ use std::time::Instant;
 use actix::Recipient;
 
 use crate::messaging::address::{Remote, UNKNOWN_NODE_TIMEOUT};
+use crate::messaging::forwarder::{Forward, Forwarded, Waiting};
 use crate::messaging::peer::Peer;
-use crate::messaging::relay::{Forwarder, Relayed, Waiting};
 use crate::messaging::send_queues::losses;
 use crate::metrics::DropReason;
 use crate::public_types::peer_message::PeerMessage;
@@ -45,16 +45,16 @@ impl<M: PeerMessage<Result = ()>> Remote<M> {
     /// Returns [`Stopped`] if the node has stopped.
     pub fn recipient(&self) -> Result<Recipient<M>, Stopped> {
         let node = &self.peer.node;
-        node.relays.recipient(&node.shared, RemoteForwarder { remote: Arc::new(self.clone()) })
+        node.forwarders.recipient(&node.shared, RemoteTarget { remote: Arc::new(self.clone()) })
     }
 }
 
-struct RemoteForwarder<M> {
+struct RemoteTarget<M> {
     remote: Arc<Remote<M>>,
 }
 
-impl<M: PeerMessage<Result = ()>> Forwarder<M> for RemoteForwarder<M> {
-    /// Each address has its own relay, because a relay scans all of its mailboxes.
+impl<M: PeerMessage<Result = ()>> Forward<M> for RemoteTarget<M> {
+    /// Each address has its own forwarder, because a forwarder scans all of its mailboxes.
     fn destination(&self) -> String {
         let peer = &self.remote.peer;
         format!("peer {} {} {}", peer.number, peer.id().run(), peer.name())
@@ -64,7 +64,7 @@ impl<M: PeerMessage<Result = ()>> Forwarder<M> for RemoteForwarder<M> {
         format!("{:?}", self.remote.peer.trace)
     }
 
-    fn forward(&mut self, Relayed { msg, reply, sent_at }: Relayed<M>) -> Option<Waiting> {
+    fn forward(&mut self, Forwarded { msg, reply, sent_at }: Forwarded<M>) -> Option<Waiting> {
         if let Some(failure) = failure_since(&self.remote.peer, M::KIND, sent_at) {
             report_dropped(&self.remote.peer, M::KIND, &failure);
             return None;
@@ -89,7 +89,7 @@ impl<M: PeerMessage<Result = ()>> Forwarder<M> for RemoteForwarder<M> {
     }
 }
 
-/// Returns whether messages of `kind` wait for the peer's handler; see [`Forwarder::is_at_limit`].
+/// Returns whether messages of `kind` wait for the peer's handler; see [`Forward::is_at_limit`].
 pub fn is_at_limit(peer: &Peer, kind: &'static str) -> bool {
     let link = peer.node.links.get(peer.id());
     link.is_some_and(|link| link.is_at_limit(&peer.node.core, peer.handler(kind)))

@@ -19,7 +19,7 @@ pub(super) const UNKNOWN_SIDE: &str = "; the side at fault is unknown";
 
 /// A problem that needs an operator's attention.
 ///
-/// Versions up to 0.1.2 know only `about` and `text`, and drop the other fields when they relay a report.
+/// Versions up to 0.1.2 know only `about` and `text`, and drop the other fields when they pass a report on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Finding {
     /// The category of the problem.

@@ -1,7 +1,7 @@
 // Removes the two effects of timing on the counts. Each measured process preloads this library.
 //
 // - The clocks stop. Callgrind slows a process about fifty times, so the node would otherwise treat every handler as
-//   slow, take lent connections back, and run its periodic work many times too often.
+//   slow, take migrated connections back, and run its periodic work many times too often.
 // - The threads of all processes take turns in a fixed order. Each thread runs until it has nothing to do, so every
 //   run has the same batches.
 //

@@ -194,8 +194,8 @@ impl KeyedActor {
         }
     }
 
-    /// Deletes the key's [kept state](crate::KeyedBuilder::keep_state) and its backup, and returns whether the key had a
-    /// state. The next request starts a new actor.
+    /// Deletes the key's [kept state](crate::KeyedBuilder::keep_state) and its backup, and returns whether the key had
+    /// a state. The next request starts a new actor.
     ///
     /// A running actor first finishes its requests, and stops with [`StopReason::Deleted`](crate::StopReason::Deleted).
     /// No actor is started, so this also deletes a state that the host cannot read.

@@ -38,7 +38,8 @@ impl RateLimiter {
     /// [timeout](super::RateLimiterBuilder::timeout) if that is longer.
     ///
     /// To throttle logins, count every attempt before you verify the password, and reset the account's key after a
-    /// success. Never reset the key of the address, because an attacker could log in to their own account between guesses.
+    /// success. Never reset the key of the address, because an attacker could log in to their own account between
+    /// guesses.
     ///
     /// For about a second after a reset, the owner ignores what other replicas report of that key. A move or
     /// a late owner in that time can give the key one extra burst. A reset does not reach a replica that has

@@ -1,7 +1,7 @@
 //! The background work of a rate limiter: it follows the hosts, passes debts to their owners, and frees memory.
 //!
-//! A *host* is a replica that has put an *offer* to own slots of keys into the registry. A *debt* is the usage of a key,
-//! and a *charge* is usage that this replica has allowed while the key's owner did not answer.
+//! A *host* is a replica that has put an *offer* to own slots of keys into the registry. A *debt* is the usage of a
+//! key, and a *charge* is usage that this replica has allowed while the key's owner did not answer.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -40,7 +40,8 @@ const INTERVAL: Duration = Duration::from_millis(250);
 /// The number of keys from which a transfer takes no further slot. The receiver merges them in about a millisecond.
 const TRANSFER_KEYS: usize = 4096;
 
-/// The minimum time between two searches for due transfers, so that a flood of fallbacks does not occupy the node's thread.
+/// The minimum time between two searches for due transfers, so that a flood of fallbacks does not occupy the node's
+/// thread.
 const TRANSFER_PAUSE: Duration = Duration::from_millis(10);
 
 /// The longest time by which the last transfers delay a leave.

@@ -95,8 +95,8 @@ impl Services {
     ///
     /// Keep the handle for as long as you publish, because it holds the sequence numbers of the messages.
     ///
-    /// The name has 1 to 255 bytes, without control characters or `*`, because topics have no wildcards. With an invalid
-    /// name, subscribing fails, and publishing has no effect and warns once for each message type.
+    /// The name has 1 to 255 bytes, without control characters or `*`, because topics have no wildcards. With an
+    /// invalid name, subscribing fails, and publishing has no effect and warns once for each message type.
     pub fn topic<M: PeerMessage + Sync>(&self, name: &str) -> Topic<M> {
         Topic {
             registry: self.registry.clone(),

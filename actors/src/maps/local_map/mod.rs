@@ -1,7 +1,8 @@
 //! This node's copy of one shared map. The application's threads read and write the copy directly, and the
 //! Replicator actor merges writes from peers into it.
 //!
-//! Every [update](LocalMap::update) first removes expired writes, so some readers use it to get a current expiry cutoff.
+//! Every [update](LocalMap::update) first removes expired writes, so some readers use it to get a current expiry
+//! cutoff.
 
 use std::hash::Hasher;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};

@@ -41,7 +41,8 @@ fn is_settled(view: &View, id: &NodeId) -> bool {
 /// because its messages can arrive before its refutation.
 pub struct Remote<M> {
     pub(crate) peer: Peer,
-    /// The time until which calls wait for the actor's node. Set if that node was expected when the address was resolved.
+    /// The time until which calls wait for the actor's node. Set if that node was expected when the address was
+    /// resolved.
     waits_until: Option<Instant>,
     message: PhantomData<fn(M)>,
 }
@@ -108,8 +109,8 @@ impl<M: PeerMessage> Remote<M> {
     /// running, and its address works again once the partition heals.
     ///
     /// While such futures are pending, this node polls the actor's node four times per second, for up to 4,096
-    /// addresses each time. Create the future once, outside of any loop, because it needs a poll to complete. The future
-    /// may complete before the last messages from the actor have been handled.
+    /// addresses each time. Create the future once, outside of any loop, because it needs a poll to complete. The
+    /// future may complete before the last messages from the actor have been handled.
     #[doc(alias = "monitor", alias = "watch", alias = "Terminated")]
     pub fn ended(&self) -> impl Future<Output = ()> + Send + use<M> {
         let remote = self.clone();

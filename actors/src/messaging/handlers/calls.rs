@@ -2,7 +2,7 @@
 //! a host of keyed actors.
 //!
 //! ```text
-//!   feed ──► batch ──► mailbox ──► the handler's loop ──► result ──► the message's slot in the window
+//!   feed ──► batch ──► mailbox ──► the handler's loop ──► result ──► the message's place in the window
 //! ```
 //!
 //! The [feed](super::feed) takes messages from the handler's queue, and its [window](super::window) tracks them until
@@ -23,11 +23,11 @@ use super::deadline::is_late;
 use crate::public_types::handler_span::HandlerSpan;
 use crate::supervisor::catch;
 
-/// Identifies a call within its window. A slot is reused once its call is cancelled, even if that call still runs. The
-/// number tells the calls of one slot apart.
+/// Identifies a call within its window. A place is reused once its call is cancelled, even if that call still runs. The
+/// number tells the calls of one place apart.
 #[derive(Clone, Copy)]
 pub(super) struct CallId {
-    pub(super) slot: usize,
+    pub(super) place: usize,
     pub(super) number: u64,
 }
 

@@ -127,15 +127,15 @@ impl<T: Handled> Feed for HandlerFeed<T> {
             results.note_success();
         }
         // A panic must be noted before the losses are reported, so that they are attributed to that panic.
-        if self.queue.slots.woken.take_panicked() {
+        if self.queue.places.woken.take_panicked() {
             results.note_panic();
         }
         results.report_lost();
-        results.check_responses(&self.queue.slots.woken.task);
+        results.check_responses(&self.queue.places.woken.task);
 
-        if self.queue.slots.is_cancelled() {
+        if self.queue.places.is_cancelled() {
             // This feed may have forwarded further messages while another thread revoked them.
-            self.queue.slots.cancel();
+            self.queue.places.cancel();
             self.abandon();
         } else if has_failed && !self.queue.target.connected() {
             // A supervised actor may restart after a panic, but a stopped actor never runs again.
@@ -164,7 +164,7 @@ impl<T: Handled> Feed for HandlerFeed<T> {
     }
 
     fn actor_thread(&self) -> Option<&ActorThread> {
-        self.queue.slots.woken.actor_thread()
+        self.queue.places.woken.actor_thread()
     }
 
     fn leave_node_thread(&mut self) {
@@ -172,7 +172,7 @@ impl<T: Handled> Feed for HandlerFeed<T> {
         self.results.response_check.stop();
 
         // The next pass, on the actor's thread, starts the stopped timers again if they are needed.
-        self.queue.slots.woken.task.wake_by_ref();
+        self.queue.places.woken.task.wake_by_ref();
     }
 }
 
@@ -187,7 +187,7 @@ impl<T: Handled> HandlerFeed<T> {
 
         Self {
             results: Results::new(queue.clone()),
-            window: RequestWindow::new(queue.slots.clone()),
+            window: RequestWindow::new(queue.places.clone()),
             queue,
             taken: VecDeque::new(),
             concurrency: concurrency.unwrap_or(1),
@@ -207,11 +207,11 @@ impl<T: Handled> HandlerFeed<T> {
     /// Each iteration refills `taken` if it is empty. Otherwise it takes the first message from there, checks its
     /// deadline if it has one, and sends it to the actor.
     fn fill_window(&mut self, max_arrival: u64) -> FeedStatus {
-        let shared_slots = self.queue.slots.clone();
+        let shared_places = self.queue.places.clone();
 
         // Consecutive messages share one lock. It is released before application code runs, because that code could
         // otherwise block the expiry task.
-        let mut slots_guard = None;
+        let mut places_guard = None;
         // Consecutive requests share one clock reading: a deadline after this time needs no call to `admit`. It is
         // cleared before application code runs, because that code makes the reading stale.
         let mut cached_threshold = None;
@@ -239,7 +239,7 @@ impl<T: Handled> HandlerFeed<T> {
                     Admission::StartBy(latest_start) => start_by = Some(latest_start),
                     Admission::Expired => {
                         // Dropping the message runs application code. The threshold is already cleared.
-                        slots_guard = None;
+                        places_guard = None;
                         self.drop_expired(message);
                         continue;
                     }
@@ -247,13 +247,13 @@ impl<T: Handled> HandlerFeed<T> {
             }
 
             let QueuedMessage { msg, context, .. } = message;
-            let slots = slots_guard.get_or_insert_with(|| shared_slots.lock());
-            self.window.push(slots, &self.queue.target, msg, start_by, context);
+            let places = places_guard.get_or_insert_with(|| shared_places.lock());
+            self.window.push(places, &self.queue.target, msg, start_by, context);
             self.has_forwarded = true;
             // `prepare_next_message` has ensured that this is at least 1.
             self.batch_left -= 1;
         };
-        drop(slots_guard);
+        drop(places_guard);
 
         match not_taken {
             NotTaken::AtLimit(arrival) => FeedStatus::AtLimit(arrival),
@@ -347,8 +347,8 @@ impl<T: Handled> HandlerFeed<T> {
     fn watch_deadlines(&mut self) {
         if self.window.has_deadlines() && self.queue.thread().is_none() {
             let task =
-                self.expiry_task.get_or_insert_with(|| Box::pin(self.queue.slots.clone().run_expiry()));
-            let _ = task.as_mut().poll(&mut Context::from_waker(&self.queue.slots.woken.task));
+                self.expiry_task.get_or_insert_with(|| Box::pin(self.queue.places.clone().run_expiry()));
+            let _ = task.as_mut().poll(&mut Context::from_waker(&self.queue.places.woken.task));
         }
     }
 
@@ -363,13 +363,13 @@ impl<T: Handled> HandlerFeed<T> {
 
         let core = &self.queue.core;
         let label = self.queue.label.clone();
-        let slots = self.queue.slots.clone();
-        let is_busy = Box::new(move || slots.lock().is_any_in_use());
+        let places = self.queue.places.clone();
+        let is_busy = Box::new(move || places.lock().is_any_in_use());
         let warn_if_blocked = blocked::watch(label, core.clone(), arbiter.clone(), is_busy);
 
         // These tasks run on the timer thread, because the handler may block the thread that it shares with the pump.
         let spawn = |name, task: SendTask| core.timers.spawn(report_panic(core.clone(), name, task));
-        let expiry_watchdog = spawn("deadlines", Box::pin(self.queue.slots.clone().run_expiry()));
+        let expiry_watchdog = spawn("deadlines", Box::pin(self.queue.places.clone().run_expiry()));
         let thread_watchdog = spawn("blocked", Box::pin(warn_if_blocked));
         self.watchdogs = Some([expiry_watchdog, thread_watchdog]);
     }

@@ -4,7 +4,7 @@
 //! queues of an actor's handlers into the actor's mailbox. The files follow a message in one direction:
 //!
 //! ```text
-//!   incoming ─► table ─► route ─► queue ─► feed ─► window ─► slots ─► target: the mailbox
+//!   incoming ─► table ─► route ─► queue ─► feed ─► window ─► places ─► target: the mailbox
 //!                          │        │       ▲ │
 //!                          │      load   pump └─► results ─► response, if it was a request
 //!                          │        │
@@ -28,6 +28,7 @@ mod load;
 mod local;
 mod overload;
 mod owner;
+mod places;
 mod progress;
 mod pump;
 mod pumps;
@@ -37,7 +38,6 @@ mod remote_types;
 mod request_policy;
 mod results;
 pub(crate) mod route;
-mod slots;
 mod table;
 mod target;
 mod ticker;

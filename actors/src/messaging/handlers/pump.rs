@@ -79,7 +79,7 @@ impl Pump {
         }
 
         let core = self.core.clone();
-        let relay = RelayGuard { wakeups: self.wakeups.clone() };
+        let notifier = NotifierGuard { wakeups: self.wakeups.clone() };
         // The pump moves only once, so this second loop ends when all feeds have finished.
         let task = Box::pin(async move {
             unconstrained(poll_fn(|cx| self.poll(cx))).await;
@@ -88,7 +88,7 @@ impl Pump {
         arbiter.spawn(report_panic(core, "pump", task));
 
         // This task stays on the node's thread, and passes wakeups to the moved pump until that pump ends.
-        poll_fn(|cx| relay.wakeups.poll_relay(cx)).await;
+        poll_fn(|cx| notifier.wakeups.poll_notifier(cx)).await;
     }
 
     /// Makes one pass over the feeds that have been woken, or that the previous pass has deferred.
@@ -210,13 +210,13 @@ impl Drop for Pump {
     }
 }
 
-/// The part of a moved pump that stays on the node's thread, and [relays](WokenFeeds::poll_relay) its wakeups.
-struct RelayGuard {
+/// The part of a moved pump that stays on the node's thread, and [passes on](WokenFeeds::poll_notifier) its wakeups.
+struct NotifierGuard {
     wakeups: Arc<WokenFeeds>,
 }
 
-impl Drop for RelayGuard {
+impl Drop for NotifierGuard {
     fn drop(&mut self) {
-        self.wakeups.end_relay();
+        self.wakeups.end_notifier();
     }
 }

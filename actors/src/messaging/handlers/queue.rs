@@ -18,8 +18,8 @@ use super::context::{MessageContext, drop_all};
 use super::label::HandlerLabel;
 use super::load::{Load, LoadLimits, PAUSE_ONE_WAY_COUNT};
 use super::owner::HandlerOwner;
+use super::places::SharedPlaces;
 use super::progress::HandlerProgress;
-use super::slots::SharedSlots;
 use super::target::Target;
 use super::wakeups::FeedWaker;
 use crate::messaging::answers::Handled;
@@ -75,7 +75,7 @@ pub(super) trait MessageQueue: ClosedQueue {
     fn cancel(&self);
 
     #[cfg(test)]
-    fn slot_count(&self) -> usize;
+    fn place_count(&self) -> usize;
 }
 
 /// A message that is queued for its handler.
@@ -129,7 +129,7 @@ pub(super) struct HandlerQueue<T: Handled> {
     /// The [guaranteed room](Load::guaranteed_room) of the load. Changes only while `state` is locked.
     free_bytes: AtomicUsize,
     /// The messages in flight, which the feed's window manages.
-    pub(super) slots: Arc<SharedSlots<T>>,
+    pub(super) places: Arc<SharedPlaces<T>>,
     pub(super) feed_waker: FeedWaker,
     pub(super) progress: HandlerProgress,
     pub(super) label: HandlerLabel,
@@ -162,7 +162,7 @@ impl<T: Handled> HandlerQueue<T> {
             state,
             is_closed: AtomicBool::new(false),
             free_bytes: AtomicUsize::new(Load::default().guaranteed_room()),
-            slots: Arc::new(SharedSlots::new(Arc::new(feed_waker.clone()).into())),
+            places: Arc::new(SharedPlaces::new(Arc::new(feed_waker.clone()).into())),
             feed_waker,
             progress: HandlerProgress::default(),
             label,
@@ -323,8 +323,8 @@ impl<T: Handled> ClosedQueue for HandlerQueue<T> {
     }
 
     fn revoke(&self) {
-        // The slots come first, so that the feed finds them cancelled when closing the queue wakes it.
-        self.slots.cancel();
+        // The places come first, so that the feed finds them cancelled when closing the queue wakes it.
+        self.places.cancel();
         self.cancel();
     }
 }
@@ -375,7 +375,7 @@ impl<T: Handled> MessageQueue for HandlerQueue<T> {
 
     fn progress(&self) -> u64 {
         // The uncollected results show the progress of a synchronous handler that keeps its pump from running.
-        let uncollected_count = self.slots.lock().uncollected_count();
+        let uncollected_count = self.places.lock().uncollected_count();
         self.progress.read(&self.feed_waker.pump.progress) + u64::from(uncollected_count)
     }
 
@@ -419,8 +419,8 @@ impl<T: Handled> MessageQueue for HandlerQueue<T> {
     }
 
     #[cfg(test)]
-    fn slot_count(&self) -> usize {
-        // Each slot has a waker, which refers to the wakeups of its window.
-        Arc::strong_count(&self.slots.woken) - 1
+    fn place_count(&self) -> usize {
+        // Each place has a waker, which refers to the wakeups of its window.
+        Arc::strong_count(&self.places.woken) - 1
     }
 }

@@ -21,7 +21,7 @@ use super::owner::HandlerOwner;
 use super::queue::{HandlerQueue, MessageQueue, QueuedMessage};
 use super::route::{Route, check_same_type, pause_sender, refuse, refuse_unserved};
 use crate::context::actor_messages::Backlog;
-use crate::messaging::main_user::MainUser;
+use crate::messaging::affinity::ThreadAffinity;
 use crate::messaging::send_queues::types::LoggedMismatches;
 use crate::metrics::DropReason;
 use crate::public_types::UserBytes;
@@ -228,15 +228,15 @@ impl FoundHandler<'_> {
         queue.map_or(0, |queue| queue.len())
     }
 
-    /// Reports a message of `len` bytes to `main_user`, which finds the thread that handles most messages of a
+    /// Reports a message of `len` bytes to `affinity`, which finds the thread that handles most messages of a
     /// connection. If the actors behind a forwarding function have a backlog, reports that backlog instead.
     #[inline(always)]
-    pub(crate) fn note_use(&self, main_user: &mut MainUser, len: usize) {
+    pub(crate) fn note_use(&self, affinity: &mut ThreadAffinity, len: usize) {
         if self.route.is_some_and(Route::is_behind) {
-            main_user.note_backlog();
+            affinity.note_backlog();
         } else {
             let thread_id = self.thread.map(|(id, _)| *id);
-            main_user.note(thread_id, len, || self.thread.map(|(_, arbiter)| arbiter.clone()));
+            affinity.note(thread_id, len, || self.thread.map(|(_, arbiter)| arbiter.clone()));
         }
     }
 }

@@ -4,8 +4,8 @@
 //! A [pump](super::pump) is the task that passes messages to one actor. It has one [feed](super::feed) for each
 //! handler.
 //!
-//! A pump that moves to its actor's thread leaves a task behind on the node's thread, called the relay. The node's
-//! thread wakes the pump through the relay, so that a whole batch of messages costs one wakeup of the other thread.
+//! A pump that moves to its actor's thread leaves a task behind on the node's thread, called the notifier. The node's
+//! thread wakes the pump through the notifier, so that a whole batch of messages costs one wakeup of the other thread.
 
 use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Context, Poll, Wake, Waker};
@@ -34,10 +34,10 @@ struct WakeState {
     woken: Vec<FeedId>,
     /// The waker of the pump, unless the pump has been woken since it last ran.
     pump: Option<Waker>,
-    /// The waker of the relay, and the thread on which the relay runs.
-    relay: Option<(Waker, ThreadId)>,
-    /// Whether the relay has been woken and has not run yet.
-    is_relaying: bool,
+    /// The waker of the notifier, and the thread on which the notifier runs.
+    notifier: Option<(Waker, ThreadId)>,
+    /// Whether the notifier has been woken and has not run yet.
+    is_notifying: bool,
     last_id: FeedId,
     /// The number of feeds that have been added and have not finished.
     feed_count: usize,
@@ -71,22 +71,22 @@ impl WokenFeeds {
         keep_waker(&mut state.pump, cx.waker());
     }
 
-    /// Runs the relay, which wakes the pump for the messages that this thread has queued. Returns `Ready` when the
+    /// Runs the notifier, which wakes the pump for the messages that this thread has queued. Returns `Ready` when the
     /// pump has ended.
     ///
-    /// Waking another thread costs more than handling a small message. The relay runs only after the reading task has
-    /// yielded, so it wakes the pump once for a whole batch.
-    pub(super) fn poll_relay(&self, cx: &Context<'_>) -> Poll<()> {
+    /// Waking another thread costs more than handling a small message. The notifier runs only after the reading task
+    /// has yielded, so it wakes the pump once for a whole batch.
+    pub(super) fn poll_notifier(&self, cx: &Context<'_>) -> Poll<()> {
         let mut state = lock(&self.state);
         if state.has_ended {
             return Poll::Ready(());
         }
-        if state.relay.is_none() {
-            state.relay = Some((cx.waker().clone(), thread::id()));
+        if state.notifier.is_none() {
+            state.notifier = Some((cx.waker().clone(), thread::id()));
         }
 
-        let was_relaying = std::mem::take(&mut state.is_relaying);
-        let pump = if was_relaying { state.pump.take() } else { None };
+        let was_notifying = std::mem::take(&mut state.is_notifying);
+        let pump = if was_notifying { state.pump.take() } else { None };
         drop(state);
 
         if let Some(pump) = pump {
@@ -95,10 +95,10 @@ impl WokenFeeds {
         Poll::Pending
     }
 
-    /// Records that the relay is gone. Wakes the pump, because the relay may not have passed on its last wakeup.
-    pub(super) fn end_relay(&self) {
+    /// Records that the notifier is gone. Wakes the pump, because the notifier may not have passed on its last wakeup.
+    pub(super) fn end_notifier(&self) {
         let mut state = lock(&self.state);
-        state.relay = None;
+        state.notifier = None;
         let pump = state.pump.take();
         drop(state);
 
@@ -107,16 +107,16 @@ impl WokenFeeds {
         }
     }
 
-    /// Records that the pump has ended, which also ends the relay.
+    /// Records that the pump has ended, which also ends the notifier.
     pub(super) fn end_pump(&self) {
         let mut state = lock(&self.state);
         state.has_ended = true;
         state.pump = None;
-        let relay = state.relay.take();
+        let notifier = state.notifier.take();
         drop(state);
 
-        if let Some((relay, _)) = relay {
-            relay.wake();
+        if let Some((notifier, _)) = notifier {
+            notifier.wake();
         }
     }
 }
@@ -139,20 +139,20 @@ impl FeedWaker {
         Self { pump: Arc::new(pump), id: 0 }
     }
 
-    /// Marks the feed as woken. Returns the waker of the pump or of its relay, unless that task has already been woken.
-    /// The caller must wake it after releasing its own locks.
+    /// Marks the feed as woken. Returns the waker of the pump or of its notifier, unless that task has already been
+    /// woken. The caller must wake it after releasing its own locks.
     #[must_use]
     pub(super) fn mark(&self) -> Option<Waker> {
         let state = &mut *lock(&self.pump.state);
         state.woken.push(self.id);
 
-        // On the relay's thread, a sleeping pump is woken through the relay.
-        if let Some((relay, relay_thread)) = &state.relay
+        // On the notifier's thread, a sleeping pump is woken through the notifier.
+        if let Some((notifier, notifier_thread)) = &state.notifier
             && state.pump.is_some()
-            && *relay_thread == thread::id()
+            && *notifier_thread == thread::id()
         {
-            let was_relaying = std::mem::replace(&mut state.is_relaying, true);
-            return if was_relaying { None } else { Some(relay.clone()) };
+            let was_notifying = std::mem::replace(&mut state.is_notifying, true);
+            return if was_notifying { None } else { Some(notifier.clone()) };
         }
         state.pump.take()
     }

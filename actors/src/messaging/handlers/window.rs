@@ -1,7 +1,7 @@
 //! A window tracks the messages that are in flight to one handler. A message is in flight from the time that it is sent
 //! to the actor's mailbox until its result has been collected.
 //!
-//! Each such message occupies a [slot](super::slots). Even a one-way message is sent as an actix request, because its
+//! Each such message occupies a [place](super::places). Even a one-way message is sent as an actix request, because its
 //! result shows that the handler has finished.
 
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use actix::Message;
 
 use super::calls::BatchBuilder;
 use super::context::MessageContext;
-use super::slots::{Failure, SharedSlots, Slots};
+use super::places::{Failure, Places, SharedPlaces};
 use super::target::Target;
 use super::woken::GROUP_SIZE;
 use crate::messaging::answers::Handled;
@@ -20,7 +20,7 @@ use crate::messaging::answers::Handled;
 /// The requests that are in flight to one actor. Each request is stored with its context, which is returned when
 /// the request completes.
 pub(super) struct RequestWindow<T: Handled> {
-    shared: Arc<SharedSlots<T>>,
+    shared: Arc<SharedPlaces<T>>,
     /// The calls that wait for the next [`flush`](Self::flush), if the handler takes batches.
     next_batch: BatchBuilder<T>,
     in_flight: usize,
@@ -34,7 +34,7 @@ pub(super) struct RequestWindow<T: Handled> {
 pub(super) type EndedRequest<T> = (MessageContext, Result<<T as Message>::Result, Failure>);
 
 impl<T: Handled> RequestWindow<T> {
-    pub(super) fn new(shared: Arc<SharedSlots<T>>) -> Self {
+    pub(super) fn new(shared: Arc<SharedPlaces<T>>) -> Self {
         Self {
             shared,
             next_batch: BatchBuilder::new(),
@@ -49,17 +49,17 @@ impl<T: Handled> RequestWindow<T> {
     }
 
     /// Returns whether any request so far has had a deadline. If so, the owner of this window must poll the
-    /// [task](SharedSlots::run_expiry) that cancels expired requests.
+    /// [task](SharedPlaces::run_expiry) that cancels expired requests.
     pub(super) fn has_deadlines(&self) -> bool {
         self.has_deadlines
     }
 
-    /// Sends a request to the actor, which will not start it after `start_by`. `slots` must be this window's slots,
+    /// Sends a request to the actor, which will not start it after `start_by`. `places` must be this window's places,
     /// which the caller locks once per batch. Call [`flush`](Self::flush) after the batch.
     #[inline]
     pub(super) fn push(
         &mut self,
-        slots: &mut Slots<T>,
+        places: &mut Places<T>,
         target: &Target<T>,
         msg: T,
         start_by: Option<Instant>,
@@ -69,16 +69,16 @@ impl<T: Handled> RequestWindow<T> {
         self.has_deadlines |= context.deadline.is_some();
 
         match target {
-            Target::Requests(recipient) => self.shared.send(slots, recipient, (msg, start_by), context),
+            Target::Requests(recipient) => self.shared.send(places, recipient, (msg, start_by), context),
             Target::Batches(_) => {
                 let span = context.span.clone();
-                let id = self.shared.begin_call(slots, context);
+                let id = self.shared.begin_call(places, context);
                 self.next_batch.push(id, msg, start_by, span);
             }
         }
     }
 
-    /// Sends the calls that have been pushed, if `target` takes batches. The slots must not be locked.
+    /// Sends the calls that have been pushed, if `target` takes batches. The places must not be locked.
     #[inline]
     pub(super) fn flush(&mut self, target: &Target<T>) {
         if let Target::Batches(recipient) = target
@@ -89,11 +89,11 @@ impl<T: Handled> RequestWindow<T> {
         }
     }
 
-    /// Frees the slots of the requests that have completed since the last call. Passes each such request to `select`,
+    /// Frees the places of the requests that have completed since the last call. Passes each such request to `select`,
     /// and returns the requests for which `select` is true.
     ///
     /// `select` runs under a lock. It must be true if the request's context owns anything, because the context of an
-    /// unselected request stays in its slot until the slot is reused.
+    /// unselected request stays in its place until the place is reused.
     pub(super) fn take_ended(
         &mut self,
         mut select: impl FnMut(&MessageContext, &Result<T::Result, Failure>) -> bool,
@@ -102,14 +102,14 @@ impl<T: Handled> RequestWindow<T> {
         if summary != 0 {
             // The buffer must not keep the memory of the largest burst.
             self.ended.shrink_to(4 * GROUP_SIZE);
-            let mut slots = self.shared.lock();
-            slots.free_ended(summary, |context, result| {
+            let mut places = self.shared.lock();
+            places.free_ended(summary, |context, result| {
                 self.in_flight -= 1;
                 if let Some(context) = context.take_if(|context| select(context, &result)) {
                     self.ended.push((context, result));
                 }
             });
-            slots.shrink(self.in_flight);
+            places.shrink(self.in_flight);
         }
         self.ended.drain(..)
     }

@@ -1,11 +1,11 @@
-//! Records which [slots](super::slots) have been woken, and wakes the task that polls them.
+//! Records which [places](super::places) have been woken, and wakes the task that polls them.
 //!
-//! A request's future is polled only after its slot has been woken. The cost of a wakeup therefore depends on the
-//! number of completed requests, not on the number of pending requests. Each group of 64 slots has one bit for each
-//! slot, and a summary shows which groups have such bits.
+//! A request's future is polled only after its place has been woken. The cost of a wakeup therefore depends on the
+//! number of completed requests, not on the number of pending requests. Each group of 64 places has one bit for each
+//! place, and a summary shows which groups have such bits.
 //!
 //! A `Recipient` reveals neither the thread of its actor nor a panic. Both are therefore observed when the actor wakes
-//! a slot, because that wakeup runs on the actor's thread.
+//! a place, because that wakeup runs on the actor's thread.
 
 use std::cell::Cell;
 use std::sync::atomic::Ordering::{AcqRel, Relaxed};
@@ -20,7 +20,7 @@ use tokio::runtime::Handle;
 
 use crate::runtime;
 
-/// The number of bits in a word, and therefore of slots in a group.
+/// The number of bits in a word, and therefore of places in a group.
 pub(super) const GROUP_SIZE: usize = u64::BITS as usize;
 
 thread_local! {
@@ -29,7 +29,7 @@ thread_local! {
     static IS_THREAD_UNBOUND: Cell<bool> = const { Cell::new(false) };
 }
 
-/// The place where an actor runs.
+/// The thread on which an actor runs.
 pub(super) enum ActorThread {
     Arbiter(ThreadId, ArbiterHandle),
     /// A thread without a runtime, which only a `SyncArbiter` gives to an actor.
@@ -51,18 +51,18 @@ impl ActorThread {
     }
 }
 
-/// The wakeups of all slots of one window.
-pub(super) struct WokenSlots {
-    /// Bit `n` is set if a group has woken slots, and its index modulo 64 is `n`.
+/// The wakeups of all places of one window.
+pub(super) struct WokenPlaces {
+    /// Bit `n` is set if a group has woken places, and its index modulo 64 is `n`.
     summary: AtomicU64,
     pub(super) task: Waker,
-    /// Detected the first time that the actor wakes a slot.
+    /// Detected the first time that the actor wakes a place.
     actor_thread: OnceLock<ActorThread>,
-    /// Whether a slot was woken by a panicking thread since the last check.
+    /// Whether a place was woken by a panicking thread since the last check.
     has_panicked: AtomicBool,
 }
 
-impl WokenSlots {
+impl WokenPlaces {
     pub(super) fn new(task: Waker) -> Self {
         Self { task, summary: 0.into(), actor_thread: OnceLock::new(), has_panicked: false.into() }
     }
@@ -92,7 +92,7 @@ impl WokenSlots {
         }
     }
 
-    /// Marks the slot `index` as woken in the bits of its group, and wakes the task.
+    /// Marks the place `index` as woken in the bits of its group, and wakes the task.
     #[inline]
     pub(super) fn wake(&self, group_bits: &AtomicU64, index: usize) {
         // If any bit was already set, on either level, the task has already been woken.
@@ -115,15 +115,15 @@ pub(super) fn set_bits(mut bits: u64) -> impl Iterator<Item = usize> {
     })
 }
 
-/// The waker for the requests of one slot.
-pub(super) struct SlotWaker {
-    pub(super) window: Arc<WokenSlots>,
-    /// The woken slots of the slot's group.
+/// The waker for the requests of one place.
+pub(super) struct PlaceWaker {
+    pub(super) window: Arc<WokenPlaces>,
+    /// The woken places of the place's group.
     pub(super) group_bits: Arc<AtomicU64>,
     pub(super) index: usize,
 }
 
-impl Wake for SlotWaker {
+impl Wake for PlaceWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }

@@ -20,7 +20,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::buffers::{BufferedFrames, FrameLimits, ReadBuffer, WriteBuffer};
 use crate::context::streams::StreamError;
-use crate::messaging::main_user::MainUser;
+use crate::messaging::affinity::ThreadAffinity;
 use crate::metrics::Counters;
 use crate::network::channel::Channel;
 
@@ -135,7 +135,7 @@ pub(super) trait LinkEnd {
     }
 
     /// Calls `access` with the record of which application thread uses this end most.
-    fn with_main_user<R>(&mut self, access: impl FnOnce(&mut MainUser) -> R) -> R;
+    fn with_affinity<R>(&mut self, access: impl FnOnce(&mut ThreadAffinity) -> R) -> R;
 
     /// Called when nothing has been received for [`KEEPALIVE_INTERVAL`]. `silences` is the number of
     /// consecutive intervals without incoming data.
@@ -436,8 +436,8 @@ mod tests {
             Ok(())
         }
 
-        fn with_main_user<R>(&mut self, access: impl FnOnce(&mut MainUser) -> R) -> R {
-            access(&mut MainUser::default())
+        fn with_affinity<R>(&mut self, access: impl FnOnce(&mut ThreadAffinity) -> R) -> R {
+            access(&mut ThreadAffinity::default())
         }
 
         fn must_acknowledge(&self) -> bool {

@@ -23,7 +23,7 @@ use tokio::time::timeout;
 use super::buffers::FrameLimits;
 use super::sending::{MAX_WELCOME, SendingEnd};
 use crate::context::streams::{FramedStream, StreamError, dial, report_failure};
-use crate::messaging::peer_link::{LinkContext, hashicorp, large_messages, lending, loopback};
+use crate::messaging::peer_link::{LinkContext, hashicorp, large_messages, loopback, migration};
 use crate::messaging::send_queues::ToLink;
 use crate::messaging::send_queues::peer_queue::Link;
 use crate::messaging::send_queues::types::SentTypes;
@@ -205,7 +205,7 @@ async fn transfer(
                 handshake_duration,
             );
             // The sending end never needs the node's thread.
-            lending::run(node, stream, end, frame_limits(&node.core.config), |_| ()).await
+            migration::run(node, stream, end, frame_limits(&node.core.config), |_| ()).await
         }
         Carrier::Bulk => tokio::select! {
             biased;

@@ -18,9 +18,9 @@ use super::delayed_ack::DelayedAck;
 use super::inbound::{Inbound, InboundConnection, InboundState};
 use super::series::{DeliveredSeries, Series};
 use crate::context::streams::StreamError;
+use crate::messaging::affinity::ThreadAffinity;
 use crate::messaging::handlers::HandlerTable;
 use crate::messaging::local::MessagingLocal;
-use crate::messaging::main_user::MainUser;
 use crate::messaging::peer_link::buffers::{BufferedFrames, WriteBuffer};
 use crate::messaging::peer_link::connection::{FRAMES_PER_TURN, KEEPALIVE_INTERVAL, LinkEnd, MAX_SILENCES};
 use crate::messaging::peer_link::{LinkCapacity, LinkContext};
@@ -45,7 +45,7 @@ pub(super) struct ReceivingEnd {
     inbound: Arc<Inbound>,
     connection: InboundConnection,
     /// The thread that handles most of the messages.
-    main_user: MainUser,
+    affinity: ThreadAffinity,
     missing_handler: MissingHandler,
     /// Whether the peer must be sent an acknowledgement before another message is handled.
     is_blocked_on_ack: bool,
@@ -92,7 +92,7 @@ impl LinkEnd for ReceivingEnd {
         first: MessageFrame<'a>,
         frames: &mut BufferedFrames<'a>,
     ) -> Result<(), StreamError> {
-        let Self { core, handlers, connection, main_user, .. } = self;
+        let Self { core, handlers, connection, affinity, .. } = self;
         let name = HandlerName::read(first.name_text()?);
         // `Checked` means that `first` is being retried. The state is reset, because it applies to that message only.
         let has_applied_registrations = self.missing_handler == MissingHandler::Checked;
@@ -109,7 +109,7 @@ impl LinkEnd for ReceivingEnd {
         }
 
         let series =
-            Series { core, connection, state: &mut state, main_user, name, has_applied_registrations };
+            Series { core, connection, state: &mut state, affinity, name, has_applied_registrations };
         let delivered = handlers.with_handler(name, |handler| {
             let delivered = series.deliver(handler, &first, frames)?;
             // If a burst piles up for a handler on this thread, the connection must give that handler a turn.
@@ -196,8 +196,8 @@ impl LinkEnd for ReceivingEnd {
         matches!(self.missing_handler, MissingHandler::Unchecked(_))
     }
 
-    fn with_main_user<R>(&mut self, access: impl FnOnce(&mut MainUser) -> R) -> R {
-        access(&mut self.main_user)
+    fn with_affinity<R>(&mut self, access: impl FnOnce(&mut ThreadAffinity) -> R) -> R {
+        access(&mut self.affinity)
     }
 
     fn on_silence(&mut self, silences: u32, _: &mut WriteBuffer) -> Result<(), StreamError> {
@@ -227,7 +227,7 @@ impl ReceivingEnd {
             capacity: node.capacity.clone(),
             inbound,
             connection,
-            main_user: MainUser::default(),
+            affinity: ThreadAffinity::default(),
             missing_handler: MissingHandler::None,
             is_blocked_on_ack,
             outruns_handler: false,

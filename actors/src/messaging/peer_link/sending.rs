@@ -23,7 +23,7 @@ use memberlist_protocol::wire::{WireError, link as frames};
 use super::delayed_ack::DelayedAck;
 use super::stall_watch::{Activity, StallWatch};
 use crate::context::streams::StreamError;
-use crate::messaging::main_user::MainUser;
+use crate::messaging::affinity::ThreadAffinity;
 use crate::messaging::peer_link::buffers::WriteBuffer;
 use crate::messaging::peer_link::connection::{KEEPALIVE_INTERVAL, LinkEnd, MAX_SILENCES};
 use crate::messaging::peer_link::{LinkCapacity, LinkContext, connection};
@@ -266,8 +266,8 @@ impl LinkEnd for SendingEnd {
         self.responses_ack.due()
     }
 
-    fn with_main_user<R>(&mut self, access: impl FnOnce(&mut MainUser) -> R) -> R {
-        self.link.with_main_user(access)
+    fn with_affinity<R>(&mut self, access: impl FnOnce(&mut ThreadAffinity) -> R) -> R {
+        self.link.with_affinity(access)
     }
 
     /// Purges the link's queue. Then ends the connection if it is dead, outdated or idle, and otherwise pings the peer.

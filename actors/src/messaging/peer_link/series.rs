@@ -9,9 +9,9 @@ use memberlist_protocol::wire::message::Receipt;
 
 use super::buffers::BufferedFrames;
 use super::inbound::{InboundConnection, InboundState};
+use crate::messaging::affinity::ThreadAffinity;
 use crate::messaging::dispatch::without_handler;
 use crate::messaging::handlers::{FoundHandler, IncomingMessage, Payload};
-use crate::messaging::main_user::MainUser;
 use crate::metrics::DropReason;
 use crate::runtime::Core;
 
@@ -21,7 +21,7 @@ pub(super) struct Series<'a> {
     pub(super) connection: &'a InboundConnection,
     pub(super) state: &'a mut InboundState,
     /// Finds the thread that handles most messages of the connection.
-    pub(super) main_user: &'a mut MainUser,
+    pub(super) affinity: &'a mut ThreadAffinity,
     pub(super) name: HandlerName<'a>,
     /// Whether the pending registrations of handlers have been applied for the first message. Until then, a missing
     /// handler is no reason to refuse that message.
@@ -47,7 +47,7 @@ impl Series<'_> {
         first: &MessageFrame<'f>,
         frames: &mut BufferedFrames<'f>,
     ) -> Option<DeliveredSeries> {
-        let Self { core, connection, state, main_user, name, has_applied_registrations } = self;
+        let Self { core, connection, state, affinity, name, has_applied_registrations } = self;
         let InboundState { receiver, answers, paused_kinds, .. } = state;
 
         let payload = Payload::Borrowed(first.payload);
@@ -60,7 +60,7 @@ impl Series<'_> {
             return Some(DeliveredSeries { count: 1, bytes: first.payload.len(), last_receipt: receipt });
         };
 
-        handler.note_use(main_user, first.payload.len());
+        handler.note_use(affinity, first.payload.len());
         let receipt = deliver_first(core, handler, message, has_applied_registrations)?;
         receiver.settle(first.lane, receipt);
         frames.advance();
@@ -80,7 +80,7 @@ impl Series<'_> {
                 message.deadline = Some(deadline);
             }
 
-            handler.note_use(main_user, next.payload.len());
+            handler.note_use(affinity, next.payload.len());
             let Some(receipt) = handler.deliver_next(core, message) else {
                 // The handler has stopped. The frame stays in the buffer, and begins the next series.
                 postpone(message);

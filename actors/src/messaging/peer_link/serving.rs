@@ -24,7 +24,7 @@ use super::inbound::{Inbound, InboundConnection, InboundKey};
 use super::receiving::ReceivingEnd;
 use crate::context::streams::limits::{StreamPermit, StreamUse};
 use crate::context::streams::{FramedStream, StreamError};
-use crate::messaging::peer_link::{LinkContext, large_messages, lending};
+use crate::messaging::peer_link::{LinkContext, large_messages, migration};
 use crate::messaging::send_queues::types::ReceivedTypes;
 use crate::metrics::{DropReason, increment};
 use crate::public_types::{LinkEvent, Sender};
@@ -118,7 +118,7 @@ pub(crate) async fn serve(
             Carrier::Main => {
                 let end = ReceivingEnd::new(node, inbound.clone(), connection);
                 let on_node = |end: &mut ReceivingEnd| end.register_pending(&node.local_messaging);
-                lending::run(node, stream, end, frame_limits(&node.core), on_node).await
+                migration::run(node, stream, end, frame_limits(&node.core), on_node).await
             }
             Carrier::Bulk => large_messages::serve(node, permit, stream, inbound, &connection).await,
         }

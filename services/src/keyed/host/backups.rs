@@ -61,7 +61,8 @@ impl Host {
         let may_expire = |slot| self.slots.phase(slot) == Phase::Open && !self.busy_keys.has_any_in(slot);
         server.store.expire(may_expire, now);
 
-        // A host that has not joined or is cut off may be running beside a cluster, so its changes must lose in a merge.
+        // A host that has not joined or is cut off may be running beside a cluster, so its changes must lose in a
+        // merge.
         let has_not_joined = match &self.source {
             PlacementSource::View(by_view) => by_view.is_detached || by_view.is_presumed_alone,
             PlacementSource::Lease(_) => false,

@@ -86,7 +86,8 @@ impl Host {
 
     /// Applies the releases, and returns the slots for which that was possible.
     ///
-    /// `requested_slots` has each slot's `wait_id` counter at the time of the request, which reveals outdated responses.
+    /// `requested_slots` has each slot's `wait_id` counter at the time of the request, which reveals outdated
+    /// responses.
     fn receive_slots(
         &mut self,
         sender: &HostId,
@@ -126,7 +127,8 @@ impl Host {
         received_slots
     }
 
-    /// Decides whose state is kept if both this host and `sender` have a key. Returns `None` if the actors have no state.
+    /// Decides whose state is kept if both this host and `sender` have a key. Returns `None` if the actors have no
+    /// state.
     fn conflict_winner(&self, sender: &HostId) -> Option<Winner> {
         if !self.settings.state_types.has_state() {
             return None;

@@ -98,7 +98,8 @@ impl Host {
             return false;
         }
 
-        // The watchdog may have withdrawn the offer because a worker thread is blocked, while the host's own thread runs.
+        // The watchdog may have withdrawn the offer because a worker thread is blocked, while the host's own thread
+        // runs.
         !self.permit.presence.is_offer_withdrawn()
     }
 

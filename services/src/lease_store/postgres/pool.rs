@@ -1,10 +1,10 @@
 //! Runs statements on a bounded number of PostgreSQL connections.
 //!
-//! Each connection has a process on the server, its *backend*. A call needs one of the pool's *slots*, each of
-//! which is the right to have one backend.
+//! Each connection has a process on the server, its *backend*. A closed connection counts towards the limit for as
+//! long as its backend may exist.
 //!
 //! A backend that waits for a lock does not notice that its client has closed the socket. Each statement
-//! therefore carries a timeout that the server enforces, and an abandoned statement occupies its slot until
+//! therefore carries a timeout that the server enforces, and an abandoned statement occupies its connection until
 //! that timeout has passed. Cancel requests are not used, because each needs another connection, and because
 //! cancelling the wait for a synchronous standby would expose a write that is not replicated.
 
@@ -36,9 +36,9 @@ const PREAMBLE: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; \
 const OVERDUE_AFTER: Duration = Duration::from_secs(2);
 /// The time after which an overdue statement fails. The server's timeouts do not cover a slow commit.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a slot stays unused after a failed or cancelled connection attempt, while its backend exits.
+/// How long a connection stays unused after a failed or cancelled connection attempt, while its backend exits.
 const CONNECT_BACKOFF: Duration = Duration::from_millis(200);
-const SLOTS: usize = 2;
+const MAX_CONNECTIONS: usize = 2;
 
 /// The same text as tokio-postgres uses when it connects to such a server.
 const READ_ONLY: &str = "database does not allow writes";
@@ -69,45 +69,45 @@ impl From<String> for Failure {
 
 pub(super) struct Pool {
     pub(super) connector: Connector,
-    free_slots: Mutex<Vec<Slot>>,
-    /// Locked by the call that is next in line for a slot. Only that call waits for `slot_returned`.
+    free: Mutex<Vec<FreeConnection>>,
+    /// Locked by the call that is next in line for a connection. Only that call waits for `returned`.
     queue: tokio::sync::Mutex<()>,
-    slot_returned: Notify,
-    /// Lets one overdue statement give up its slot, so that two dead connections do not block all calls.
+    returned: Notify,
+    /// Lets one overdue statement exceed the limit, so that two dead connections do not block all calls.
     spare: Semaphore,
 }
 
-/// A slot that no call is using.
-enum Slot {
+/// A connection that no call is using.
+enum FreeConnection {
     Idle(Connection),
-    /// The slot's previous backend may exist until this time.
-    Empty(Instant),
+    /// The connection's backend may exist until this time.
+    Closed(Instant),
 }
 
-impl Slot {
-    /// Returns the time until which the slot must stay unused, if there is one.
+impl FreeConnection {
+    /// Returns the time until which the connection must stay unused, if there is one.
     fn blocked_until(&self) -> Option<Instant> {
         match self {
             Self::Idle(_) => None,
-            Self::Empty(until) => Some(*until),
+            Self::Closed(until) => Some(*until),
         }
     }
 }
 
-/// The reason why a call cannot take a slot now.
-enum NoSlot {
+/// The reason why a call cannot take a connection now.
+enum NoConnection {
     AllInUse,
     BlockedUntil(Instant),
 }
 
 impl Pool {
     pub(super) fn new(connector: Connector) -> Self {
-        let slots = (0..SLOTS).map(|_| Slot::Empty(Instant::now())).collect();
+        let free = (0..MAX_CONNECTIONS).map(|_| FreeConnection::Closed(Instant::now())).collect();
         Self {
             connector,
-            free_slots: Mutex::new(slots),
+            free: Mutex::new(free),
             queue: tokio::sync::Mutex::new(()),
-            slot_returned: Notify::new(),
+            returned: Notify::new(),
             spare: Semaphore::new(1),
         }
     }
@@ -118,7 +118,7 @@ impl Pool {
         statement: &str,
         on_progress: &mut OnProgress,
     ) -> Result<FirstRow, Failure> {
-        let (mut slot, idle_connection) = self.take_slot().await;
+        let (mut pooled, idle_connection) = self.take().await;
         let mut connection = match idle_connection {
             Some(connection) => connection,
             None => self.connector.connect().await?,
@@ -127,26 +127,26 @@ impl Pool {
         on_progress(Progress::Sending);
         let message = format!("{PREAMBLE}; {statement}");
         let sent_at = Instant::now();
-        slot.state = SlotState::Running { until: sent_at + OVERDUE_AFTER };
+        pooled.state = CallState::Running { until: sent_at + OVERDUE_AFTER };
 
-        // This becomes `None` if the statement is overdue and gives up its slot. Its connection is then not kept.
-        let mut slot = Some(slot);
+        // This becomes `None` if the statement is overdue and lets another call connect. Its connection is not kept.
+        let mut pooled = Some(pooled);
         let query = connection.query(&message);
-        let response = self.await_response(query, sent_at, &mut slot, on_progress).await?;
+        let response = self.await_response(query, sent_at, &mut pooled, on_progress).await?;
 
         let (result, is_reusable) = interpret(response);
-        if let Some(slot) = &mut slot {
-            slot.state = if is_reusable { SlotState::Done(connection) } else { SlotState::Broken };
+        if let Some(pooled) = &mut pooled {
+            pooled.state = if is_reusable { CallState::Done(connection) } else { CallState::Broken };
         }
         result
     }
 
-    /// Waits for the response to a query. If the response is overdue, this may return `slot` to the pool early.
+    /// Waits for the response to a query. If the response is overdue, this may return `pooled` to the pool early.
     async fn await_response(
         &self,
         query: impl Future<Output = Response>,
         sent_at: Instant,
-        slot: &mut Option<TakenSlot<'_>>,
+        pooled: &mut Option<TakenConnection<'_>>,
         on_progress: &mut OnProgress,
     ) -> Result<Response, String> {
         let mut query = pin!(query);
@@ -155,11 +155,11 @@ impl Pool {
         }
 
         self.close_idle();
-        // If the spare permit is free, the statement gives up its slot to another call. The permit is held until this
+        // If the spare permit is free, the statement lets another call connect. The permit is held until this
         // function returns.
         let spare_permit = self.spare.try_acquire();
         if spare_permit.is_ok() {
-            *slot = None;
+            *pooled = None;
         }
         on_progress(Progress::Overdue);
 
@@ -167,61 +167,61 @@ impl Pool {
         response.map_err(|_| format!("the server did not respond within {RESPONSE_TIMEOUT:?}"))
     }
 
-    /// Waits for a slot, in order of arrival. Returns the slot's connection too, if it is still open.
-    async fn take_slot(&self) -> (TakenSlot<'_>, Option<Connection>) {
+    /// Waits for a free connection, in order of arrival. Returns its socket too, if that is still open.
+    async fn take(&self) -> (TakenConnection<'_>, Option<Connection>) {
         let _first_in_line = self.queue.lock().await;
         loop {
-            match self.try_take_slot() {
+            match self.try_take() {
                 Ok(connection) => {
-                    return (TakenSlot { pool: self, state: SlotState::Connecting }, connection);
+                    return (TakenConnection { pool: self, state: CallState::Connecting }, connection);
                 }
-                Err(NoSlot::BlockedUntil(until)) => {
-                    let _ = timeout_at(until, self.slot_returned.notified()).await;
+                Err(NoConnection::BlockedUntil(until)) => {
+                    let _ = timeout_at(until, self.returned.notified()).await;
                 }
-                Err(NoSlot::AllInUse) => self.slot_returned.notified().await,
+                Err(NoConnection::AllInUse) => self.returned.notified().await,
             }
         }
     }
 
-    /// Takes a usable slot, and returns its connection if that is still open.
-    fn try_take_slot(&self) -> Result<Option<Connection>, NoSlot> {
-        let mut free_slots = self.free_slots();
-        // `None` sorts first, so a slot with a connection is preferred.
-        let best_slot = free_slots.iter().enumerate().min_by_key(|(_, slot)| slot.blocked_until());
-        let (index, slot) = best_slot.ok_or(NoSlot::AllInUse)?;
-        if let Some(until) = slot.blocked_until()
+    /// Takes a free connection, and returns it if it is still open.
+    fn try_take(&self) -> Result<Option<Connection>, NoConnection> {
+        let mut free = self.free();
+        // `None` sorts first, so an open connection is preferred.
+        let best = free.iter().enumerate().min_by_key(|(_, pooled)| pooled.blocked_until());
+        let (index, pooled) = best.ok_or(NoConnection::AllInUse)?;
+        if let Some(until) = pooled.blocked_until()
             && until > Instant::now()
         {
-            return Err(NoSlot::BlockedUntil(until));
+            return Err(NoConnection::BlockedUntil(until));
         }
 
-        match free_slots.remove(index) {
-            Slot::Idle(mut connection) => Ok(connection.is_open().then_some(connection)),
-            Slot::Empty(_) => Ok(None),
+        match free.remove(index) {
+            FreeConnection::Idle(mut connection) => Ok(connection.is_open().then_some(connection)),
+            FreeConnection::Closed(_) => Ok(None),
         }
     }
 
     /// Closes the idle connections. They lead to the same server as a connection that has just failed, so
     /// each of them could make a later call fail.
     fn close_idle(&self) {
-        for slot in self.free_slots().iter_mut().filter(|slot| matches!(slot, Slot::Idle(_))) {
-            *slot = Slot::Empty(Instant::now());
+        for pooled in self.free().iter_mut().filter(|pooled| matches!(pooled, FreeConnection::Idle(_))) {
+            *pooled = FreeConnection::Closed(Instant::now());
         }
     }
 
-    fn free_slots(&self) -> MutexGuard<'_, Vec<Slot>> {
-        lock(&self.free_slots)
+    fn free(&self) -> MutexGuard<'_, Vec<FreeConnection>> {
+        lock(&self.free)
     }
 }
 
-/// Returns a slot to its pool when the call ends or is cancelled.
-struct TakenSlot<'a> {
+/// Returns a connection to its pool when the call ends or is cancelled.
+struct TakenConnection<'a> {
     pool: &'a Pool,
-    state: SlotState,
+    state: CallState,
 }
 
-/// How far a call has got. It determines when the slot can be used again, if the call ends now.
-enum SlotState {
+/// How far a call has got. It determines when the connection can be used again, if the call ends now.
+enum CallState {
     Connecting,
     /// A statement has been sent, and its backend may be busy until this time.
     Running {
@@ -233,21 +233,21 @@ enum SlotState {
     Broken,
 }
 
-impl Drop for TakenSlot<'_> {
+impl Drop for TakenConnection<'_> {
     fn drop(&mut self) {
-        let is_connection_lost = matches!(self.state, SlotState::Running { .. } | SlotState::Broken);
+        let is_connection_lost = matches!(self.state, CallState::Running { .. } | CallState::Broken);
         if is_connection_lost {
             self.pool.close_idle();
         }
 
-        let slot = match std::mem::replace(&mut self.state, SlotState::Broken) {
-            SlotState::Connecting => Slot::Empty(Instant::now() + CONNECT_BACKOFF),
-            SlotState::Running { until } => Slot::Empty(until),
-            SlotState::Done(connection) => Slot::Idle(connection),
-            SlotState::Broken => Slot::Empty(Instant::now()),
+        let pooled = match std::mem::replace(&mut self.state, CallState::Broken) {
+            CallState::Connecting => FreeConnection::Closed(Instant::now() + CONNECT_BACKOFF),
+            CallState::Running { until } => FreeConnection::Closed(until),
+            CallState::Done(connection) => FreeConnection::Idle(connection),
+            CallState::Broken => FreeConnection::Closed(Instant::now()),
         };
-        self.pool.free_slots().push(slot);
-        self.pool.slot_returned.notify_one();
+        self.pool.free().push(pooled);
+        self.pool.returned.notify_one();
     }
 }
 

@@ -60,8 +60,8 @@ impl Registration {
     /// The call does not wait for a member that leaves or is declared dead in the meantime. If such a member
     /// was only partitioned, it receives the registration when it reconnects.
     ///
-    /// Keep the registration in a variable. In `topic.subscribe(actor)?.known(within).await?`, the guard is a temporary,
-    /// so the subscription ends with that statement.
+    /// Keep the registration in a variable. In `topic.subscribe(actor)?.known(within).await?`, the guard is a
+    /// temporary, so the subscription ends with that statement.
     ///
     /// ```
     /// # use {actix::prelude::*, actix_memberlist_services::prelude::*, std::time::Duration};

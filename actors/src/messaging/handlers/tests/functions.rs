@@ -7,8 +7,8 @@ use actix::Recipient;
 
 use super::*;
 use crate::messaging::function::handler_fn;
+use crate::messaging::handlers::places::SharedPlaces;
 use crate::messaging::handlers::request_policy::MAX_BATCH_SIZE;
-use crate::messaging::handlers::slots::SharedSlots;
 use crate::messaging::handlers::target::Target;
 use crate::messaging::handlers::window::RequestWindow;
 use crate::public_types::handler_span::HandlerSpan;
@@ -152,13 +152,13 @@ fn window_with<M: PeerMessage>(
     messages: impl IntoIterator<Item = M>,
 ) -> RequestWindow<M> {
     let target = Target::of(function.clone());
-    let slots = Arc::new(SharedSlots::new(Waker::noop().clone()));
-    let mut window = RequestWindow::new(slots.clone());
+    let places = Arc::new(SharedPlaces::new(Waker::noop().clone()));
+    let mut window = RequestWindow::new(places.clone());
     let from = peer();
     for msg in messages {
         let mut arrival = IncomingMessage::new(&from, M::KIND, Payload::Borrowed(b""));
         let context = arrival.take_context(&node.core, HandlerSpan::NONE, None);
-        window.push(&mut slots.lock(), &target, msg, None, context);
+        window.push(&mut places.lock(), &target, msg, None, context);
     }
     window.flush(&target);
     window

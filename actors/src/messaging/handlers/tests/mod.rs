@@ -454,7 +454,7 @@ fn expired_request_is_not_handled() {
         let answers = Arc::<RecordedAnswers>::default();
         let received = serve_numbers(&node, 1, Duration::from_secs(10));
 
-        // The next requests are in another group of slots than the first ones, which have no deadline.
+        // The next requests are in another group of places than the first ones, which have no deadline.
         for number in 0..65 {
             ask_until(&node, number, answers.clone(), None);
         }
@@ -645,7 +645,7 @@ fn revoked_actor_or_function_skips_its_mailbox() {
 }
 
 #[test]
-fn slots_of_a_burst_are_freed_while_the_handler_stays_busy() {
+fn places_of_a_burst_are_freed_while_the_handler_stays_busy() {
     simulate(async {
         let node = self::node().await;
         let answers = Arc::<RecordedAnswers>::default();
@@ -659,7 +659,7 @@ fn slots_of_a_burst_are_freed_while_the_handler_stays_busy() {
         assert_eq!(answers.take().len(), 5000);
 
         let route = node.handlers.table.open_route(HandlerName::of(After::KIND)).unwrap();
-        assert_eq!(route.queue.as_ref().unwrap().slot_count(), 128);
+        assert_eq!(route.queue.as_ref().unwrap().place_count(), 128);
     });
 }
 

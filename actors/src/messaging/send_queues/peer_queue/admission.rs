@@ -41,7 +41,7 @@ impl Link {
         state.enqueue(lane, outbound);
 
         // Record the calling thread, because the thread that queues most of the messages may take over the connection.
-        state.main_user.note(Some(thread::id()), len, Arbiter::try_current);
+        state.affinity.note(Some(thread::id()), len, Arbiter::try_current);
 
         self.wake_connection(state, lane.carrier());
         core.counters.lanes[lane as usize].queued(len);

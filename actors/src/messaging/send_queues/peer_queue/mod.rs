@@ -26,7 +26,7 @@ use super::peer_clock::PeerClock;
 use super::shares::Shares;
 use super::stalls::Stalls;
 use super::waiters::Waiters;
-use crate::messaging::main_user::MainUser;
+use crate::messaging::affinity::ThreadAffinity;
 use crate::messaging::send_queues::ToLink;
 use crate::messaging::send_queues::delivery::DeliveryReport;
 use crate::messaging::type_mismatches::TypeMismatches;
@@ -149,7 +149,7 @@ struct LinkState {
     ended: Option<Cause>,
     status: LinkStatus,
     /// The thread that queues most of the messages.
-    main_user: MainUser,
+    affinity: ThreadAffinity,
 }
 
 impl LinkState {
@@ -260,7 +260,7 @@ impl Link {
             closing_until: None,
             ended: None,
             status: LinkStatus::default(),
-            main_user: MainUser::default(),
+            affinity: ThreadAffinity::default(),
         };
 
         Self {
@@ -309,8 +309,8 @@ impl Link {
     }
 
     /// Calls `visit` with the record of which thread queues most of the messages.
-    pub(crate) fn with_main_user<R>(&self, visit: impl FnOnce(&mut MainUser) -> R) -> R {
-        visit(&mut self.lock().main_user)
+    pub(crate) fn with_affinity<R>(&self, visit: impl FnOnce(&mut ThreadAffinity) -> R) -> R {
+        visit(&mut self.lock().affinity)
     }
 
     pub(crate) fn is_ended(&self) -> bool {

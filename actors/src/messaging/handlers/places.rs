@@ -1,7 +1,7 @@
-//! The slots of a [window](super::window). Each slot tracks one message that is in flight to an actor, until the
+//! The places of a [window](super::window). Each place tracks one message that is in flight to an actor, until the
 //! message has a result or expires.
 //!
-//! A window can have thousands of slots, in groups of 64. A wakeup or an expiry visits only the groups that it
+//! A window can have thousands of places, in groups of 64. A wakeup or an expiry visits only the groups that it
 //! concerns.
 //!
 //! actix skips a message if nobody awaits its result. So when a request reaches its deadline, this module
@@ -9,7 +9,7 @@
 //! requests checks their deadlines itself.
 //!
 //! If the handler has already started the request, the handler keeps running, and its completion cannot be
-//! observed. Its slot is freed nevertheless, because a few calls that hang would otherwise fill the window.
+//! observed. Its place is freed nevertheless, because a few calls that hang would otherwise fill the window.
 
 use std::pin::Pin;
 use std::sync::atomic::Ordering::{AcqRel, Relaxed};
@@ -27,7 +27,7 @@ use tokio::time::timeout_at;
 use super::calls::{CallId, CallResults};
 use super::context::{MessageContext, drop_all};
 use super::deadline::{self, TIMER_RESOLUTION, is_late};
-use super::woken::{GROUP_SIZE, SlotWaker, WokenSlots, set_bits};
+use super::woken::{GROUP_SIZE, PlaceWaker, WokenPlaces, set_bits};
 use crate::messaging::answers::Handled;
 use crate::runtime::now;
 
@@ -46,19 +46,19 @@ pub(super) enum Failure {
 /// The future of a request, which is `None` once it has been cancelled.
 type RequestFuture<T> = Pin<Box<Option<RecipientRequest<T>>>>;
 
-/// The slots, as a window shares them with its queue, its batches and the task that cancels expired requests.
-pub(super) struct SharedSlots<T: Handled> {
-    slots: Mutex<Slots<T>>,
-    pub(super) woken: Arc<WokenSlots>,
+/// The places, as a window shares them with its queue, its batches and the task that cancels expired requests.
+pub(super) struct SharedPlaces<T: Handled> {
+    places: Mutex<Places<T>>,
+    pub(super) woken: Arc<WokenPlaces>,
     /// Notified when the task that cancels expired requests must run earlier than scheduled.
     rescheduled: Notify,
     is_cancelled: AtomicBool,
 }
 
-impl<T: Handled> SharedSlots<T> {
-    /// Creates slots that wake `task` when a message ends.
+impl<T: Handled> SharedPlaces<T> {
+    /// Creates places that wake `task` when a message ends.
     pub(super) fn new(task: Waker) -> Self {
-        let slots = Slots {
+        let places = Places {
             groups: Vec::new(),
             first_with_room: 0,
             last_number: 0,
@@ -66,23 +66,23 @@ impl<T: Handled> SharedSlots<T> {
             next_check: None,
         };
         Self {
-            slots: Mutex::new(slots),
-            woken: Arc::new(WokenSlots::new(task)),
+            places: Mutex::new(places),
+            woken: Arc::new(WokenPlaces::new(task)),
             rescheduled: Notify::new(),
             is_cancelled: AtomicBool::new(false),
         }
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, Slots<T>> {
-        lock(&self.slots)
+    pub(super) fn lock(&self) -> MutexGuard<'_, Places<T>> {
+        lock(&self.places)
     }
 
-    /// Sends a request to an actor, which will not start it after `start_by`. `slots` is the result of
+    /// Sends a request to an actor, which will not start it after `start_by`. `places` is the result of
     /// [`lock`](Self::lock).
     #[inline(always)]
     pub(super) fn send(
         &self,
-        slots: &mut Slots<T>,
+        places: &mut Places<T>,
         recipient: &Recipient<T>,
         (msg, start_by): (T, Option<Instant>),
         context: MessageContext,
@@ -91,9 +91,9 @@ impl<T: Handled> SharedSlots<T> {
         let _span_guard = context.span.offer();
         let _deadline_guard = start_by.map(deadline::announce);
 
-        let (index, slot, group_bits) = self.occupy(slots, context);
-        let request = slot.request.get_or_insert_with(|| {
-            let waker = SlotWaker { window: self.woken.clone(), group_bits: group_bits.clone(), index };
+        let (index, place, group_bits) = self.occupy(places, context);
+        let request = place.request.get_or_insert_with(|| {
+            let waker = PlaceWaker { window: self.woken.clone(), group_bits: group_bits.clone(), index };
             ActorRequest {
                 recipient: recipient.clone(),
                 future: Box::pin(None),
@@ -105,59 +105,59 @@ impl<T: Handled> SharedSlots<T> {
         // If the mailbox is full, actix queues the request only on its first poll, so a later request could otherwise
         // pass it. The result is ready if the actor has stopped, or runs on another thread and has already responded.
         if let Some(result) = request.poll() {
-            slot.state = SlotState::Ended(result);
+            place.state = PlaceState::Ended(result);
             self.woken.wake(group_bits, index);
         }
     }
 
-    /// Reserves a slot for a call in a batch.
+    /// Reserves a place for a call in a batch.
     #[inline(always)]
-    pub(super) fn begin_call(&self, slots: &mut Slots<T>, context: MessageContext) -> CallId {
-        let (index, slot, _) = self.occupy(slots, context);
-        CallId { slot: index, number: slot.number }
+    pub(super) fn begin_call(&self, places: &mut Places<T>, context: MessageContext) -> CallId {
+        let (index, place, _) = self.occupy(places, context);
+        CallId { place: index, number: place.number }
     }
 
-    /// Stores a message's context, and ensures that the message expires at its deadline. Returns the index of its slot,
-    /// the slot, and the woken bits of its group.
+    /// Stores a message's context, and ensures that the message expires at its deadline. Returns the index of its
+    /// place, the place, and the woken bits of its group.
     ///
-    /// The first free slot is chosen, so that the last groups become idle after a burst.
+    /// The first free place is chosen, so that the last groups become idle after a burst.
     #[inline(always)]
     fn occupy<'a>(
         &self,
-        slots: &'a mut Slots<T>,
+        places: &'a mut Places<T>,
         context: MessageContext,
-    ) -> (usize, &'a mut Slot<T>, &'a Arc<AtomicU64>) {
-        while slots.groups.get(slots.first_with_room).is_some_and(|group| group.busy_bits == u64::MAX) {
-            slots.first_with_room += 1;
+    ) -> (usize, &'a mut Place<T>, &'a Arc<AtomicU64>) {
+        while places.groups.get(places.first_with_room).is_some_and(|group| group.busy_bits == u64::MAX) {
+            places.first_with_room += 1;
         }
-        if slots.first_with_room == slots.groups.len() {
+        if places.first_with_room == places.groups.len() {
             let woken_bits = Arc::default();
-            slots.groups.push(Group { slots: Vec::new(), busy_bits: 0, woken_bits, next_deadline: None });
+            places.groups.push(Group { places: Vec::new(), busy_bits: 0, woken_bits, next_deadline: None });
         }
-        let group = &mut slots.groups[slots.first_with_room];
+        let group = &mut places.groups[places.first_with_room];
 
         if let Some(deadline) = context.deadline
             && group.next_deadline.is_none_or(|next_deadline| deadline < next_deadline)
         {
             group.next_deadline = Some(deadline);
-            if slots.next_check.is_none_or(|next_check| deadline < next_check) {
-                slots.next_check = Some(deadline);
+            if places.next_check.is_none_or(|next_check| deadline < next_check) {
+                places.next_check = Some(deadline);
                 self.rescheduled.notify_one();
             }
         }
 
         let index = group.busy_bits.trailing_ones() as usize;
         group.busy_bits |= 1 << index;
-        if index == group.slots.len() {
-            group.slots.push(Slot { state: SlotState::Free, number: 0, request: None, context: None });
+        if index == group.places.len() {
+            group.places.push(Place { state: PlaceState::Free, number: 0, request: None, context: None });
         }
 
-        slots.last_number += 1;
-        let slot = &mut group.slots[index];
-        slot.state = SlotState::Pending;
-        slot.number = slots.last_number;
-        slot.context = Some(context);
-        (slots.first_with_room * GROUP_SIZE + index, slot, &group.woken_bits)
+        places.last_number += 1;
+        let place = &mut group.places[index];
+        place.state = PlaceState::Pending;
+        place.number = places.last_number;
+        place.context = Some(context);
+        (places.first_with_room * GROUP_SIZE + index, place, &group.woken_bits)
     }
 
     /// Cancels each request when it expires. Never completes.
@@ -177,26 +177,26 @@ impl<T: Handled> SharedSlots<T> {
     fn cancel_expired(&self) -> Option<Instant> {
         let now = now();
         let is_due = |deadline: Option<Instant>| deadline.is_some_and(|deadline| is_late(deadline, now));
-        let mut slots = self.lock();
-        let latest_success = slots.latest_success;
+        let mut places = self.lock();
+        let latest_success = places.latest_success;
 
         let mut futures = Vec::new();
-        for (group_index, group) in slots.groups.iter_mut().enumerate() {
+        for (group_index, group) in places.groups.iter_mut().enumerate() {
             if is_due(group.next_deadline) {
-                self.end_pending(group_index, group, &mut futures, |slot| {
-                    let was_passed = slot.number < latest_success;
-                    is_due(slot.pending_deadline()).then_some(Err(Failure::Expired { was_passed }))
+                self.end_pending(group_index, group, &mut futures, |place| {
+                    let was_passed = place.number < latest_success;
+                    is_due(place.pending_deadline()).then_some(Err(Failure::Expired { was_passed }))
                 });
-                group.next_deadline = group.slots.iter().filter_map(Slot::pending_deadline).min();
+                group.next_deadline = group.places.iter().filter_map(Place::pending_deadline).min();
             }
         }
 
         // The timer may fire up to `TIMER_RESOLUTION` late, so it is set that much before the deadline. From that time
         // on, `is_late` counts the request as expired.
-        let next_deadline = slots.groups.iter().filter_map(|group| group.next_deadline).min();
+        let next_deadline = places.groups.iter().filter_map(|group| group.next_deadline).min();
         let next_check = next_deadline.map(|deadline| deadline - TIMER_RESOLUTION);
-        slots.next_check = next_check;
-        drop(slots);
+        places.next_check = next_check;
+        drop(places);
 
         drop_all(futures.into_iter());
         next_check
@@ -208,8 +208,8 @@ impl<T: Handled> SharedSlots<T> {
 
         let mut futures = Vec::new();
         for (group_index, group) in self.lock().groups.iter_mut().enumerate() {
-            self.end_pending(group_index, group, &mut futures, |slot| {
-                let result = slot.request.as_mut().and_then(ActorRequest::poll);
+            self.end_pending(group_index, group, &mut futures, |place| {
+                let result = place.request.as_mut().and_then(ActorRequest::poll);
                 Some(result.unwrap_or(Err(Failure::Dropped)))
             });
         }
@@ -225,14 +225,14 @@ impl<T: Handled> SharedSlots<T> {
         group_index: usize,
         group: &mut Group<T>,
         futures: &mut Vec<RequestFuture<T>>,
-        mut decide: impl FnMut(&mut Slot<T>) -> Option<Result<T::Result, Failure>>,
+        mut decide: impl FnMut(&mut Place<T>) -> Option<Result<T::Result, Failure>>,
     ) {
-        for (index, slot) in group.slots.iter_mut().enumerate() {
-            if matches!(slot.state, SlotState::Pending)
-                && let Some(result) = decide(slot)
+        for (index, place) in group.places.iter_mut().enumerate() {
+            if matches!(place.state, PlaceState::Pending)
+                && let Some(result) = decide(place)
             {
-                slot.state = SlotState::Ended(result);
-                if let Some(request) = &mut slot.request {
+                place.state = PlaceState::Ended(result);
+                if let Some(request) = &mut place.request {
                     futures.push(std::mem::replace(&mut request.future, Box::pin(None)));
                 }
                 self.woken.wake(&group.woken_bits, group_index * GROUP_SIZE + index);
@@ -240,30 +240,30 @@ impl<T: Handled> SharedSlots<T> {
         }
     }
 
-    /// Drops the contents of all slots, because a batch may outlive the window, and must not be left with results whose
-    /// `Drop` may panic.
+    /// Drops the contents of all places, because a batch may outlive the window, and must not be left with results
+    /// whose `Drop` may panic.
     pub(super) fn clear(&self) {
         self.is_cancelled.store(true, Relaxed);
         let groups = std::mem::take(&mut self.lock().groups);
         for group in groups {
-            drop_all(group.slots.into_iter());
+            drop_all(group.places.into_iter());
         }
     }
 }
 
-impl<T: Handled> CallResults<T::Result> for SharedSlots<T> {
+impl<T: Handled> CallResults<T::Result> for SharedPlaces<T> {
     fn end(&self, id: CallId, result: Option<T::Result>) {
-        let mut slots = self.lock();
-        let Some(group) = slots.groups.get_mut(id.slot / GROUP_SIZE) else { return };
-        let Some(slot) = group.slots.get_mut(id.slot % GROUP_SIZE) else { return };
-        // If the call has expired, its slot may already belong to a later call.
-        let is_awaited = matches!(slot.state, SlotState::Pending) && slot.number == id.number;
+        let mut places = self.lock();
+        let Some(group) = places.groups.get_mut(id.place / GROUP_SIZE) else { return };
+        let Some(place) = group.places.get_mut(id.place % GROUP_SIZE) else { return };
+        // If the call has expired, its place may already belong to a later call.
+        let is_awaited = matches!(place.state, PlaceState::Pending) && place.number == id.number;
         if !is_awaited {
             return;
         }
-        slot.state = SlotState::Ended(result.ok_or(Failure::Dropped));
+        place.state = PlaceState::Ended(result.ok_or(Failure::Dropped));
         self.woken.observe_actor();
-        self.woken.wake(&group.woken_bits, id.slot);
+        self.woken.wake(&group.woken_bits, id.place);
     }
 
     #[inline]
@@ -272,10 +272,10 @@ impl<T: Handled> CallResults<T::Result> for SharedSlots<T> {
     }
 }
 
-/// The slots of one window. Each slot is created on its first use.
-pub(super) struct Slots<T: Handled> {
+/// The places of one window. Each place is created on its first use.
+pub(super) struct Places<T: Handled> {
     groups: Vec<Group<T>>,
-    /// No group before this index has a free slot.
+    /// No group before this index has a free place.
     first_with_room: usize,
     /// The number of the latest message. Numbers begin at 1.
     last_number: u64,
@@ -285,9 +285,9 @@ pub(super) struct Slots<T: Handled> {
     next_check: Option<Instant>,
 }
 
-impl<T: Handled> Slots<T> {
-    /// Frees the slots whose messages have ended, and passes the context and the result of each to `visit`. `summary`
-    /// comes from [`WokenSlots::take_summary`].
+impl<T: Handled> Places<T> {
+    /// Frees the places whose messages have ended, and passes the context and the result of each to `visit`. `summary`
+    /// comes from [`WokenPlaces::take_summary`].
     #[inline(always)]
     pub(super) fn free_ended(
         &mut self,
@@ -300,15 +300,15 @@ impl<T: Handled> Slots<T> {
             {
                 self.first_with_room = self.first_with_room.min(group_index);
 
-                // Only the slots that are in use and have been woken can have a result.
+                // Only the places that are in use and have been woken can have a result.
                 for index in set_bits(group.woken_bits.swap(0, AcqRel) & group.busy_bits) {
-                    let slot = &mut group.slots[index];
-                    let Some(result) = slot.poll() else { continue };
+                    let place = &mut group.places[index];
+                    let Some(result) = place.poll() else { continue };
                     group.busy_bits &= !(1 << index);
                     if result.is_ok() {
-                        self.latest_success = self.latest_success.max(slot.number);
+                        self.latest_success = self.latest_success.max(place.number);
                     }
-                    visit(&mut slot.context, result);
+                    visit(&mut place.context, result);
                 }
             }
         }
@@ -323,7 +323,7 @@ impl<T: Handled> Slots<T> {
         self.groups.iter().any(|group| group.busy_bits != 0)
     }
 
-    /// Frees the idle groups at the end, while at least three quarters of the slots are idle.
+    /// Frees the idle groups at the end, while at least three quarters of the places are idle.
     pub(super) fn shrink(&mut self, in_flight: usize) {
         let needed_groups = RETAINED_GROUPS.max(4 * in_flight / GROUP_SIZE);
         while self.groups.len() > needed_groups
@@ -335,8 +335,8 @@ impl<T: Handled> Slots<T> {
 }
 
 struct Group<T: Handled> {
-    slots: Vec<Slot<T>>,
-    /// One bit for each slot that is in use.
+    places: Vec<Place<T>>,
+    /// One bit for each place that is in use.
     busy_bits: u64,
     woken_bits: Arc<AtomicU64>,
     /// No pending request of this group expires before this time.
@@ -344,52 +344,52 @@ struct Group<T: Handled> {
 }
 
 /// Storage for one message in flight. It is reused after the message has ended.
-struct Slot<T: Handled> {
-    state: SlotState<T::Result>,
+struct Place<T: Handled> {
+    state: PlaceState<T::Result>,
     /// The message's position among all messages of the window.
     number: u64,
     /// `None` if the handler takes batches.
     request: Option<ActorRequest<T>>,
-    /// The message's deadline and response handle. A free slot may still hold the context of its last message.
+    /// The message's deadline and response handle. A free place may still hold the context of its last message.
     context: Option<MessageContext>,
 }
 
-enum SlotState<R> {
+enum PlaceState<R> {
     Free,
     Pending,
     /// The call has ended or the request was cancelled, and the window has not collected the result yet.
     Ended(Result<R, Failure>),
 }
 
-impl<T: Handled> Slot<T> {
-    /// Returns the result and frees the slot, if the message has completed or has been cancelled.
+impl<T: Handled> Place<T> {
+    /// Returns the result and frees the place, if the message has completed or has been cancelled.
     #[inline(always)]
     fn poll(&mut self) -> Option<Result<T::Result, Failure>> {
-        if matches!(self.state, SlotState::Pending) {
+        if matches!(self.state, PlaceState::Pending) {
             let result = self.request.as_mut()?.poll()?;
-            self.state = SlotState::Free;
+            self.state = PlaceState::Free;
             return Some(result);
         }
 
-        match std::mem::replace(&mut self.state, SlotState::Free) {
-            SlotState::Ended(result) => Some(result),
-            SlotState::Free | SlotState::Pending => None,
+        match std::mem::replace(&mut self.state, PlaceState::Free) {
+            PlaceState::Ended(result) => Some(result),
+            PlaceState::Free | PlaceState::Pending => None,
         }
     }
 
-    /// Returns the deadline of the slot's request, if that request is still pending.
+    /// Returns the deadline of the place's request, if that request is still pending.
     fn pending_deadline(&self) -> Option<Instant> {
         match self.state {
-            SlotState::Pending => self.context.as_ref()?.deadline,
-            SlotState::Free | SlotState::Ended(_) => None,
+            PlaceState::Pending => self.context.as_ref()?.deadline,
+            PlaceState::Free | PlaceState::Ended(_) => None,
         }
     }
 }
 
-/// The part of a slot that sends actix requests, one after another.
+/// The part of a place that sends actix requests, one after another.
 struct ActorRequest<T: Handled> {
-    /// A clone of the actor's `Recipient`, used only by this slot. A full actix mailbox still accepts one
-    /// message from a `Recipient`, provided that this `Recipient` has no message queued. If the slots shared
+    /// A clone of the actor's `Recipient`, used only by this place. A full actix mailbox still accepts one
+    /// message from a `Recipient`, provided that this `Recipient` has no message queued. If the places shared
     /// one `Recipient`, most messages would need a new clone.
     recipient: Recipient<T>,
     future: RequestFuture<T>,
@@ -397,7 +397,7 @@ struct ActorRequest<T: Handled> {
 }
 
 impl<T: Handled> ActorRequest<T> {
-    /// A finished future stays in place, because it owns nothing and the next request overwrites it.
+    /// A finished future stays there, because it owns nothing and the next request overwrites it.
     #[inline(always)]
     fn poll(&mut self) -> Option<Result<T::Result, Failure>> {
         let future = self.future.as_mut().as_pin_mut()?;

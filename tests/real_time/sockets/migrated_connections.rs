@@ -55,11 +55,11 @@ impl Handler<Probe> for Receiver {
     type Result = bool;
 
     fn handle(&mut self, probe: Probe, _: &mut Context<Self>) -> bool {
-        let is_lent = probe.decoded_on == current_thread();
-        if let Some(interruption) = self.interruption.take_if(|_| is_lent) {
+        let has_migrated = probe.decoded_on == current_thread();
+        if let Some(interruption) = self.interruption.take_if(|_| has_migrated) {
             interruption();
         }
-        is_lent
+        has_migrated
     }
 }
 
@@ -94,12 +94,12 @@ impl Pair {
         Self { sender, receiver, peer }
     }
 
-    fn loans(&self) -> [u64; 2] {
+    fn migrations(&self) -> [u64; 2] {
         [&self.sender, &self.receiver].map(|node| node.metrics().links_lent)
     }
 
-    /// Sends probes until the receiving end of the connection is lent.
-    async fn lend_receiving_end(&self) {
+    /// Sends probes until the receiving end of the connection has migrated.
+    async fn migrate_receiving_end(&self) {
         while !self.peer.ask(&Probe::default(), WAIT_LIMIT).await.unwrap() {}
     }
 
@@ -114,7 +114,7 @@ impl Pair {
 /// Sends bursts with pauses in between, until both ends have changed threads several times.
 async fn send_bursts(pair: &Pair, mut after_each_burst: impl FnMut()) -> u64 {
     let mut count = 0;
-    while pair.loans().iter().any(|loans| *loans < 5) {
+    while pair.migrations().iter().any(|migrations| *migrations < 5) {
         let mut all_sent = Vec::new();
         for _ in 0..20 {
             for _ in 0..50 {
@@ -160,7 +160,7 @@ fn messages_arrive_once_and_in_order_while_the_connection_changes_threads() {
 }
 
 #[test]
-fn reset_of_a_lent_connection_loses_and_repeats_nothing() {
+fn reset_of_a_migrated_connection_loses_and_repeats_nothing() {
     real(async {
         let (actor, network) = (Receiver::default(), Faulty::new(SystemNetwork, 1));
         let (numbers, faults) = (actor.numbers.clone(), network.faults());
@@ -183,14 +183,14 @@ fn node_takes_the_connection_back_from_a_blocked_handler() {
         });
         let actor = Receiver { interruption: Some(interruption), ..Receiver::default() };
         let pair = Pair::start(|builder| builder, actor).await;
-        let mut lending = std::pin::pin!(pair.lend_receiving_end());
+        let mut migration = std::pin::pin!(pair.migrate_receiving_end());
         tokio::select! {
-            () = &mut lending => panic!("the handler should block"),
+            () = &mut migration => panic!("the handler should block"),
             _ = &mut has_blocked => {}
         }
         pair.assert_unrelated_handler_and_pings_work().await;
         unblock.send(()).unwrap();
-        lending.await;
+        migration.await;
     });
 }
 
@@ -215,8 +215,8 @@ fn message_is_sent_although_the_sending_thread_blocks() {
         let numbers = actor.numbers.clone();
         let pair = Pair::start(|builder| builder, actor).await;
         for number in 0..5 {
-            let [before, _] = pair.loans();
-            while pair.loans()[0] == before {
+            let [before, _] = pair.migrations();
+            while pair.migrations()[0] == before {
                 pair.peer.ask(&Probe::default(), WAIT_LIMIT).await.unwrap();
             }
             let sent = pair.peer.send(&Number(number)).unwrap();
@@ -231,13 +231,13 @@ fn message_is_sent_although_the_sending_thread_blocks() {
 }
 
 #[test]
-fn lent_connection_rejects_unknown_kinds_and_finds_new_handlers() {
+fn migrated_connection_rejects_unknown_kinds_and_finds_new_handlers() {
     real(async {
         let pair = Pair::start(|builder| builder, Receiver::default()).await;
-        pair.lend_receiving_end().await;
+        pair.migrate_receiving_end().await;
         let refused = pair.peer.ask(&Unrelated, WAIT_LIMIT).await;
         assert_eq!(refused, Err(AskError::NotSent(NotSent::Never(Cause::NoHandler))));
-        pair.lend_receiving_end().await;
+        pair.migrate_receiving_end().await;
         pair.assert_unrelated_handler_and_pings_work().await;
     });
 }

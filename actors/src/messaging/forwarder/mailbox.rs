@@ -1,7 +1,8 @@
 //! The mailbox behind the `Recipient`s of one message type and destination.
 //!
-//! One task, the relay, reads all mailboxes of a destination. Each message gets a number when it is sent, so that the
-//! relay can restore the order of sending. A message is *queued* once its [`Forwarder`] has put it into the send queue.
+//! One task, the forwarder, reads all mailboxes of a destination. Each message gets a number when it is sent, so that
+//! the forwarder can restore the order of sending. A message is *queued* once its [target](Forward) has put it into the
+//! send queue.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -24,7 +25,7 @@ use crate::runtime::now;
 /// behind them.
 const MAX_BUFFERED: usize = 64 * 1024;
 
-/// The number of the latest message to any relay. actix creates an envelope without access to its mailbox, so this
+/// The number of the latest message to any forwarder. actix creates an envelope without access to its mailbox, so this
 /// counter belongs to the process.
 static LATEST_SENT: AtomicU64 = AtomicU64::new(0);
 
@@ -33,7 +34,7 @@ pub(super) fn latest_sent() -> u64 {
 }
 
 /// Sends the messages of a `Recipient` to their destination.
-pub trait Forwarder<M: Message>: Send + 'static {
+pub trait Forward<M: Message>: Send + 'static {
     /// Identifies the destination. The messages of all forwarders with one destination stay in order.
     fn destination(&self) -> String;
 
@@ -41,7 +42,7 @@ pub trait Forwarder<M: Message>: Send + 'static {
     fn settings(&self) -> String;
 
     /// Forwards a message. Later messages for the destination wait for the returned future.
-    fn forward(&mut self, message: Relayed<M>) -> Option<Waiting>;
+    fn forward(&mut self, message: Forwarded<M>) -> Option<Waiting>;
 
     /// Returns whether the latest message waits for its handler rather than for the network. The messages of other
     /// mailboxes may then overtake it.
@@ -62,7 +63,7 @@ pub trait Forwarder<M: Message>: Send + 'static {
 pub type Waiting = Pin<Box<dyn Future<Output = ()>>>;
 
 /// A message from a `Recipient`.
-pub struct Relayed<M: Message> {
+pub struct Forwarded<M: Message> {
     /// The application's message.
     pub msg: M,
     /// The channel for the result, if the sender waits for it.
@@ -116,7 +117,7 @@ pub(super) trait AnyMailbox {
 
 pub(super) struct Mailbox<M: Message + 'static, F> {
     receiver: AddressReceiver<MessageSlot<PendingMessage<M, SendStamp>>>,
-    forwarder: F,
+    target: F,
     /// The messages that have been read from `receiver`, but not forwarded.
     buffered: VecDeque<PendingMessage<M, SendStamp>>,
     waiting: Option<WaitingMessage>,
@@ -130,12 +131,12 @@ struct WaitingMessage {
     stamp: SendStamp,
 }
 
-impl<M: Message + 'static, F: Forwarder<M>> Mailbox<M, F> {
+impl<M: Message + 'static, F: Forward<M>> Mailbox<M, F> {
     pub(super) fn new(
         receiver: AddressReceiver<MessageSlot<PendingMessage<M, SendStamp>>>,
-        forwarder: F,
+        target: F,
     ) -> Self {
-        Self { receiver, forwarder, buffered: VecDeque::new(), waiting: None, expiry_timer: None }
+        Self { receiver, target, buffered: VecDeque::new(), waiting: None, expiry_timer: None }
     }
 
     /// Moves one message from the receiver into the buffer, and returns whether there was one.
@@ -158,7 +159,7 @@ impl<M: Message + 'static, F: Forwarder<M>> Mailbox<M, F> {
     }
 }
 
-impl<M: Message + 'static, F: Forwarder<M>> AnyMailbox for Mailbox<M, F> {
+impl<M: Message + 'static, F: Forward<M>> AnyMailbox for Mailbox<M, F> {
     fn poll_oldest_number(&mut self, cx: &mut Context<'_>) -> Option<u64> {
         // Take the future out, so that it is not polled again after a panic.
         if let Some(mut waiting) = self.waiting.take() {
@@ -166,7 +167,7 @@ impl<M: Message + 'static, F: Forwarder<M>> AnyMailbox for Mailbox<M, F> {
             if polled.is_pending() {
                 let number = waiting.stamp.number;
                 self.waiting = Some(waiting);
-                let may_be_overtaken = self.forwarder.is_at_limit();
+                let may_be_overtaken = self.target.is_at_limit();
                 return if may_be_overtaken { None } else { Some(number) };
             }
         }
@@ -188,13 +189,13 @@ impl<M: Message + 'static, F: Forwarder<M>> AnyMailbox for Mailbox<M, F> {
         }
 
         let PendingMessage { message, reply, stamp, .. } = pending;
-        let relayed = Relayed { msg: message, reply, sent_at: stamp.sent_at };
-        let future = stamp.span.in_scope(|| self.forwarder.forward(relayed));
+        let forwarded = Forwarded { msg: message, reply, sent_at: stamp.sent_at };
+        let future = stamp.span.in_scope(|| self.target.forward(forwarded));
         self.waiting = future.map(|future| WaitingMessage { future, stamp });
     }
 
     fn drop_expired(&mut self, cx: &mut Context<'_>) {
-        let Some(timeout) = self.forwarder.timeout() else { return };
+        let Some(timeout) = self.target.timeout() else { return };
         loop {
             // Each iteration checks the newest buffered message, and reads another if that one has expired. All older
             // buffered messages have therefore been checked already.
@@ -205,7 +206,7 @@ impl<M: Message + 'static, F: Forwarder<M>> AnyMailbox for Mailbox<M, F> {
                 }
                 // A one-way message stays buffered, however old it is.
                 if is_request {
-                    self.forwarder.expired();
+                    self.target.expired();
                     self.buffered.pop_back();
                 }
             }

@@ -1,10 +1,10 @@
 //! Implements the `Recipient`s of peers, addresses and registered names.
 //!
-//! One task, called the relay, reads the mailboxes of all `Recipient`s for one destination. It forwards their messages
-//! in the order of sending. Only a message that waits for a slow handler can be overtaken, and only by the messages of
-//! other mailboxes.
+//! One task, called the forwarder, reads the mailboxes of all `Recipient`s for one destination. It forwards their
+//! messages in the order of sending. Only a message that waits for a slow handler can be overtaken, and only by the
+//! messages of other mailboxes.
 //!
-//! Each message gets an increasing number when it is sent. The relay merges the mailboxes by those numbers.
+//! Each message gets an increasing number when it is sent. The forwarder merges the mailboxes by those numbers.
 
 use std::any::{Any, TypeId};
 use std::cmp::Reverse;
@@ -23,7 +23,7 @@ use tokio::task::unconstrained;
 use tokio::time::timeout_at;
 
 use self::mailbox::{AnyMailbox, Mailbox, latest_sent};
-pub use self::mailbox::{Forwarder, Relayed, Waiting};
+pub use self::mailbox::{Forward, Forwarded, Waiting};
 use crate::context::NodeShared;
 use crate::context::actor_messages::ToDelegates;
 use crate::public_types::Stopped;
@@ -38,52 +38,53 @@ const MAILBOX_CAPACITY: usize = 1024;
 /// The number of messages to forward before yielding to other tasks, as in actix's mailbox.
 const MAX_MESSAGES_PER_POLL: usize = 256;
 
-/// The message type of a mailbox, and its [`Forwarder::settings`].
+/// The message type of a mailbox, and its [`Forward::settings`].
 type MailboxKey = (TypeId, String);
 
 enum Command {
     /// Adds a mailbox. A mailbox is not `Send`, so the function creates it on the node's thread.
     Add(MailboxKey, Box<dyn FnOnce() -> Box<dyn AnyMailbox> + Send>),
-    /// The relay drops the sender once it has forwarded the messages that precede this command.
+    /// The forwarder drops the sender once it has forwarded the messages that precede this command.
     Flush(oneshot::Sender<()>),
-    /// The relay drops its waiting messages, and responds with their number.
+    /// The forwarder drops its waiting messages, and responds with their number.
     Discard(oneshot::Sender<usize>),
 }
 
-/// The relays of a node, by [`Forwarder::destination`].
+/// The forwarders of a node, by [`Forward::destination`].
 #[derive(Default)]
-pub(crate) struct Relays {
-    by_destination: Mutex<SortedMap<String, RelayHandle>>,
+pub(crate) struct Forwarders {
+    by_destination: Mutex<SortedMap<String, ForwarderHandle>>,
 }
 
-/// The part of a running [`Relay`] that other threads use.
-struct RelayHandle {
-    /// A `WeakRecipient` for each mailbox. Equal `Recipient`s share a mailbox, so that the relay has few to read.
+/// The part of a running [`Forwarder`] that other threads use.
+struct ForwarderHandle {
+    /// A `WeakRecipient` for each mailbox. Equal `Recipient`s share a mailbox, so that the forwarder has few to read.
     recipients: SortedMap<MailboxKey, Box<dyn Any + Send>>,
     commands: mpsc::UnboundedSender<Command>,
 }
 
-impl Relays {
-    /// Returns a `Recipient` whose messages are passed to `forwarder` on the node's thread.
+impl Forwarders {
+    /// Returns a `Recipient` whose messages are passed to `target` on the node's thread.
     pub(crate) fn recipient<M: PeerMessage<Result: Send>>(
         self: &Arc<Self>,
         shared: &NodeShared,
-        forwarder: impl Forwarder<M>,
+        target: impl Forward<M>,
     ) -> Result<Recipient<M>, Stopped> {
         if *shared.core.closing.borrow() {
             return Err(Stopped);
         }
 
-        // Only the types of the ordered lane share a relay. Each urgent or bulk type has its own.
+        // Only the types of the ordered lane share a forwarder. Each urgent or bulk type has its own.
         let destination = match M::LANE {
-            Lane::Ordered => forwarder.destination(),
-            Lane::Urgent | Lane::Bulk => format!("type {} for {}", M::KIND, forwarder.destination()),
+            Lane::Ordered => target.destination(),
+            Lane::Urgent | Lane::Bulk => format!("type {} for {}", M::KIND, target.destination()),
         };
-        let key = (TypeId::of::<M>(), forwarder.settings());
+        let key = (TypeId::of::<M>(), target.settings());
 
-        let mut relays = lock(&self.by_destination);
-        let relay = relays.entry(destination.clone()).or_insert_with(|| self.start(shared, destination));
-        if let Some(existing) = relay.recipients.get(&key)
+        let mut forwarders = lock(&self.by_destination);
+        let forwarder =
+            forwarders.entry(destination.clone()).or_insert_with(|| self.start(shared, destination));
+        if let Some(existing) = forwarder.recipients.get(&key)
             && let Some(existing) = existing.downcast_ref::<WeakRecipient<M>>()
             && let Some(recipient) = existing.upgrade()
         {
@@ -91,12 +92,12 @@ impl Relays {
         }
 
         let (sender, receiver) = actix::dev::channel::channel(MAILBOX_CAPACITY);
-        let create_mailbox = move || -> Box<dyn AnyMailbox> { Box::new(Mailbox::new(receiver, forwarder)) };
+        let create_mailbox = move || -> Box<dyn AnyMailbox> { Box::new(Mailbox::new(receiver, target)) };
         let command = Command::Add(key.clone(), Box::new(create_mailbox));
-        relay.commands.send(command).map_err(|_| Stopped)?;
+        forwarder.commands.send(command).map_err(|_| Stopped)?;
 
         let recipient = Addr::new(sender).recipient();
-        relay.recipients.insert(key, Box::new(recipient.downgrade()));
+        forwarder.recipients.insert(key, Box::new(recipient.downgrade()));
         Ok(recipient)
     }
 
@@ -107,29 +108,29 @@ impl Relays {
         if flushed.is_ok() {
             return 0;
         }
-        let dropped_by_relay = self.command_all(Command::Discard).await;
-        dropped_by_relay.into_iter().sum()
+        let dropped_by_forwarder = self.command_all(Command::Discard).await;
+        dropped_by_forwarder.into_iter().sum()
     }
 
-    /// Sends a command to every relay, and waits until each of them has responded or dropped the reply channel.
+    /// Sends a command to every forwarder, and waits until each of them has responded or dropped the reply channel.
     async fn command_all<T>(&self, command: fn(oneshot::Sender<T>) -> Command) -> Vec<T> {
         let mut pending = Vec::new();
-        for relay in lock(&self.by_destination).values() {
+        for forwarder in lock(&self.by_destination).values() {
             let (reply, response) = oneshot::channel();
-            let _ = relay.commands.send(command(reply));
+            let _ = forwarder.commands.send(command(reply));
             pending.push(response);
         }
         join_all(pending).await.into_iter().flatten().collect()
     }
 
-    /// Starts the relay for `destination` on the node's thread.
-    fn start(self: &Arc<Self>, shared: &NodeShared, destination: String) -> RelayHandle {
+    /// Starts the forwarder for `destination` on the node's thread.
+    fn start(self: &Arc<Self>, shared: &NodeShared, destination: String) -> ForwarderHandle {
         let (sender, commands) = mpsc::unbounded_channel();
-        let relays = self.clone();
+        let forwarders = self.clone();
         let restarts = Restarts::new(&shared.core, "recipient");
-        let spawn_relay = async move {
-            let mut relay = Relay {
-                relays,
+        let spawn_forwarder = async move {
+            let mut forwarder = Forwarder {
+                forwarders,
                 destination,
                 commands,
                 mailboxes: Vec::new(),
@@ -137,18 +138,18 @@ impl Relays {
                 flushes: Vec::new(),
             };
             // tokio's cooperative budget would hide new mailboxes, whose messages would then be overtaken.
-            restarts.spawn_task(async move || unconstrained(poll_fn(|cx| relay.poll(cx))).await);
+            restarts.spawn_task(async move || unconstrained(poll_fn(|cx| forwarder.poll(cx))).await);
         };
 
         // If the node has stopped, this closes the channel, which the caller reports.
-        let _ = shared.mailboxes.delegates.push_unbounded(ToDelegates::Work(Box::pin(spawn_relay)));
-        RelayHandle { recipients: SortedMap::new(), commands: sender }
+        let _ = shared.mailboxes.delegates.push_unbounded(ToDelegates::Work(Box::pin(spawn_forwarder)));
+        ForwarderHandle { recipients: SortedMap::new(), commands: sender }
     }
 }
 
 /// The state of the task that forwards the messages for one destination.
-struct Relay {
-    relays: Arc<Relays>,
+struct Forwarder {
+    forwarders: Arc<Forwarders>,
     destination: String,
     commands: mpsc::UnboundedReceiver<Command>,
     mailboxes: Vec<(MailboxKey, Box<dyn AnyMailbox>)>,
@@ -170,7 +171,7 @@ struct PendingFlush {
     _done: oneshot::Sender<()>,
 }
 
-impl Relay {
+impl Forwarder {
     /// Forwards messages. Returns `Ready` when all `Recipient`s have been dropped.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         // A message that is sent after this point must wait for the next call, because the sender's previous message
@@ -259,8 +260,8 @@ impl Relay {
         }
 
         // No mailbox gets a new `Recipient` while this lock is held.
-        let mut relays = lock(&self.relays.by_destination);
-        let Some(handle) = relays.get_mut(&self.destination) else { return Poll::Ready(()) };
+        let mut forwarders = lock(&self.forwarders.by_destination);
+        let Some(handle) = forwarders.get_mut(&self.destination) else { return Poll::Ready(()) };
         for (key, _) in self.mailboxes.extract_if(.., |(_, mailbox)| mailbox.is_finished()) {
             handle.recipients.remove(&key);
         }
@@ -269,7 +270,7 @@ impl Relay {
             return Poll::Pending;
         }
 
-        relays.remove(&self.destination);
+        forwarders.remove(&self.destination);
         Poll::Ready(())
     }
 }

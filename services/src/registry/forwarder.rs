@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::Recipient;
-use actix_memberlist::internal::{self, Forwarder, LogLimiter, Relayed, Waiting, now};
+use actix_memberlist::internal::{self, Forward, Forwarded, LogLimiter, Waiting, now};
 use actix_memberlist::{AskError, Cause, NodeId, PeerMessage, SendError, Stopped};
 use futures_util::FutureExt;
 use tokio::sync::oneshot;
@@ -32,11 +32,11 @@ pub(crate) fn recipient<M: PeerMessage<Result: Send>>(
         kind: M::KIND,
         limiter: LogLimiter::new(1, LOG_INTERVAL),
     });
-    let forwarder = NameForwarder { services: services.clone(), timeout, losses, latest: None };
-    internal::recipient(&node, forwarder)
+    let target = NameTarget { services: services.clone(), timeout, losses, latest: None };
+    internal::recipient(&node, target)
 }
 
-struct NameForwarder<M> {
+struct NameTarget<M> {
     services: Arc<Registry>,
     timeout: Duration,
     losses: Arc<LossLog>,
@@ -44,7 +44,7 @@ struct NameForwarder<M> {
     latest: Option<Service<M>>,
 }
 
-impl<M: PeerMessage<Result: Send>> Forwarder<M> for NameForwarder<M> {
+impl<M: PeerMessage<Result: Send>> Forward<M> for NameTarget<M> {
     fn destination(&self) -> String {
         format!("name {}", self.losses.name)
     }
@@ -55,7 +55,7 @@ impl<M: PeerMessage<Result: Send>> Forwarder<M> for NameForwarder<M> {
 
     /// Chooses an actor, and returns the future that queues the message for it. Without an actor, the message is
     /// dropped, and a sender that waits for the result gets `MailboxError::Closed`.
-    fn forward(&mut self, Relayed { msg, reply, sent_at }: Relayed<M>) -> Option<Waiting> {
+    fn forward(&mut self, Forwarded { msg, reply, sent_at }: Forwarded<M>) -> Option<Waiting> {
         let losses = self.losses.clone();
         let service = match Service::find(&self.services, &losses.name, Choice::Any) {
             Ok(service) => service,
@@ -97,7 +97,7 @@ impl<M: PeerMessage<Result: Send>> Forwarder<M> for NameForwarder<M> {
     }
 }
 
-impl<M> NameForwarder<M> {
+impl<M> NameTarget<M> {
     fn report_dropped(&self, category: &'static str, cause: &dyn Display) {
         if let Some(node) = self.services.node.upgrade() {
             internal::count_undelivered(&node);
