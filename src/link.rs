@@ -1,13 +1,13 @@
 //! Links: reliable, ordered message channels from one node to another that survive reconnects.
 //!
-//! A link is unidirectional. The sending node opens the connections, and acknowledgements and replies travel
+//! A link is unidirectional. The sending node opens the connections, and acknowledgements and responses travel
 //! back over them. Both ends are state machines without I/O:
 //!
 //! ```text
 //!   LinkSender                                                LinkReceiver
 //!   urgent  ▐▐▐▐ ─┐   main connection: message n, n+1, ..      urgent   next n
 //!   ordered ▐▐▐▐ ─┼──────────────────────────────────────────► ordered  next n  ──► handlers
-//!                 │   ◄── ack: next n, refusals                answers ▐▐
+//!                 │   ◄── ack: next n, refusals              responses ▐▐
 //!   bulk    ▐▐   ─┴── bulk connection ───────────────────────► bulk     next n
 //! ```
 //!

@@ -166,7 +166,7 @@ impl Wire {
         }
     }
 
-    /// Returns whether a member answers pings over streams. `versions` holds the protocol versions that the
+    /// Returns whether a member responds to pings over streams. `versions` holds the protocol versions that the
     /// member advertises. HashiCorp's memberlist supports these pings in protocol version 3 and later.
     pub fn pings_streams(self, versions: Versions) -> bool {
         self == Self::Native || versions.protocol.max >= 3

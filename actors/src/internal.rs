@@ -11,7 +11,7 @@ use crate::cluster::leave::time_before_leave;
 use crate::cluster::registration::Registration;
 use crate::context::actor_messages::{Backlog, ToDelegates, WhenAlone};
 use crate::messaging::send_queues::losses;
-use crate::messaging::{answers, handlers};
+use crate::messaging::{handlers, responses};
 use crate::metrics::{DropReason, RateLimitMetrics, RegistryMetrics};
 use crate::public_types::trace_hook::SpanRelation;
 use crate::runtime::Restarts;
@@ -46,7 +46,7 @@ pub use crate::joining::decision::{Basis, Decision};
 pub use crate::joining::health::{DNS_ADVICE, JoinHealth, OddSide, START_PERIOD};
 pub use crate::maps::handles::LocalCopy;
 pub use crate::messaging::forwarder::{Forward, Forwarded, Waiting};
-pub use crate::messaging::handlers::{Batch, Call, CallReply, FlowGate};
+pub use crate::messaging::handlers::{Batch, Call, CallResponder, FlowGate};
 pub use crate::messaging::message_bytes::{MessageBytes, encode_message};
 pub use crate::messaging::outcome::UnseenFailures;
 pub use crate::messaging::peer::send_wait;
@@ -234,7 +234,7 @@ pub fn serve_topic<M: PeerMessage<Result = ()>>(
     cluster.node().register(registration)
 }
 
-/// Answers the requests for the handler `number` on the thread that reads them, which saves two thread switches.
+/// Responds to the requests for the handler `number` on the thread that reads them, which saves two thread switches.
 /// `respond` must return quickly, and gets no tracing span.
 ///
 /// # Errors
@@ -263,7 +263,7 @@ pub fn close_handler(mut subscription: Subscription) -> ClosingHandler {
 
 /// Counts and logs a result that could not be sent to its `caller`.
 pub fn report_lost_response(caller: &Peer, reason: &str) {
-    answers::report_lost(&caller.node.core, caller.id(), reason);
+    responses::report_lost(&caller.node.core, caller.id(), reason);
 }
 
 /// Counts and logs a request to `peer` that has finally failed with `error`, if a limit is the cause.

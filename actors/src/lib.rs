@@ -200,8 +200,8 @@ pub mod cluster_keys {
 /// The counterparts of the delegates in HashiCorp's memberlist: admission, untyped bytes and the state of a push/pull.
 pub mod delegate_hooks {
     pub use crate::messaging::own_broadcasts::Broadcast;
+    pub use crate::public_types::delegate_requests::{Admit, Export, Merge, SharedState};
     pub use crate::public_types::events::{Pinged, Sender, UserBytes};
-    pub use crate::public_types::questions::{Admit, Export, Merge, SharedState};
 }
 
 /// Details about members: their suspicions, versions and probes, and the errors of an update.

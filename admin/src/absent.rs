@@ -23,7 +23,7 @@ const MAX_REPORTED: usize = 16;
 /// Timeout for a peer's forced leave, which may itself wait two seconds for other peers.
 const FORCE_LEAVE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Asks a node to stop expecting a member back. The reply is whether the node did expect that member.
+/// Asks a node to stop expecting a member back. The response is whether the node did expect that member.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "bool")]
 #[peer_message(kind = "memberlist.force_leave/1", lane = Urgent)]
@@ -32,7 +32,7 @@ pub(crate) struct AskForceLeave {
 }
 
 impl AskForceLeave {
-    /// Carries out the request on `node`, and returns the reply.
+    /// Carries out the request on `node`, and returns the response.
     pub(crate) async fn run(self, node: Cluster) -> bool {
         let is_expected = not_gossiped(&node).any(|name| name == self.name);
         if !is_expected {
@@ -103,7 +103,7 @@ pub(crate) async fn force_leave(admin: &AdminState, name: &str) -> Result<(), Up
     }
 
     let request = AskForceLeave { name: name.to_owned() };
-    let replies: Vec<_> = admin.node.ask_all(Select::Others, &request, FORCE_LEAVE_TIMEOUT).collect().await;
-    let was_expected_by_peer = replies.iter().any(|(_, reply)| matches!(reply, Ok(true)));
+    let responses: Vec<_> = admin.node.ask_all(Select::Others, &request, FORCE_LEAVE_TIMEOUT).collect().await;
+    let was_expected_by_peer = responses.iter().any(|(_, response)| matches!(response, Ok(true)));
     if was_expected_by_peer { Ok(()) } else { local_outcome }
 }

@@ -78,7 +78,7 @@ impl FromStr for Token {
 
 /// The authentication policy of the admin routes.
 ///
-/// `/livez` and `/readyz` answer every request, but include details only for authorized clients.
+/// `/livez` and `/readyz` respond to every request, but include details only for authorized clients.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Access {

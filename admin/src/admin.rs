@@ -75,7 +75,7 @@ impl fmt::Debug for Admin {
 }
 
 impl Admin {
-    /// Creates the admin routes for a node. The node also starts to answer the admin queries of its peers.
+    /// Creates the admin routes for a node. The node also starts to respond to the admin queries of its peers.
     ///
     /// In an actix system, the queries are answered on the current arbiter, which must run for as long as the routes
     /// are used. In any other runtime, they are answered on a new thread.

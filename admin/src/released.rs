@@ -1,7 +1,7 @@
 //! Tests that the messages which the admin routes exchange with peers stay compatible with each release.
 //!
 //! The test enters each message into a catalog, which is compared with the catalog stored for each release. The
-//! constants are samples of the replies that are sent as JSON.
+//! constants are samples of the responses that are sent as JSON.
 
 use actix_memberlist::{MessageType, PeerMessage};
 use actix_memberlist_services::JobStatus;

@@ -1,7 +1,7 @@
 //! The status reports that nodes exchange, so that one node can compare the views, keys and clocks of all
 //! members.
 //!
-//! The `Ask*` types are the requests, and the [`Reporter`] actor answers them. The functions after it send the
+//! The `Ask*` types are the requests, and the [`Reporter`] actor responds to them. The functions after it send the
 //! requests. In a large cluster, [`all`] divides the peers into groups, and one member of each group, the collector,
 //! collects the reports of that group.
 
@@ -32,7 +32,7 @@ use crate::{clock, round_trips, version};
 /// Timeout for a peer's report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Timeout for a request that makes the peer contact other nodes before it replies.
+/// Timeout for a request that makes the peer contact other nodes before it responds.
 const INDIRECT_TIMEOUT: Duration = REPORT_TIMEOUT.saturating_mul(2);
 
 /// Maximum number of peers queried directly, because each query needs a connection. In larger clusters, some
@@ -44,7 +44,7 @@ const MAX_DIRECT: usize = 50;
 /// queried directly.
 const MAX_COLLECTOR_ATTEMPTS: usize = 2;
 
-/// Requests a node's [`Report`]. The reply is JSON, so that other versions can ignore unknown fields.
+/// Requests a node's [`Report`]. The response is JSON, so that other versions can ignore unknown fields.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "String")]
 #[peer_message(kind = "memberlist.report/1", lane = Urgent)]
@@ -60,7 +60,7 @@ pub(crate) struct AskReports {
     of: Vec<String>,
 }
 
-/// Asks a node for membership states, such as alive or dead. The node answers from its own view.
+/// Asks a node for membership states, such as alive or dead. The node responds from its own view.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "BTreeMap<String, String>")]
 #[peer_message(kind = "memberlist.states/1", lane = Urgent)]
@@ -69,7 +69,7 @@ pub(crate) struct AskStates {
     of: Option<String>,
 }
 
-/// Asks a node for the instance of each live member. Releases up to 0.1.2 do not answer.
+/// Asks a node for the instance of each live member. Releases up to 0.1.2 do not respond.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Instances")]
 #[peer_message(kind = "memberlist.instances/1", lane = Urgent)]
@@ -78,7 +78,7 @@ pub(crate) struct AskInstances;
 /// The instance number and the address of each member, by name. The number distinguishes processes with one name.
 pub(crate) type Instances = BTreeMap<String, (u64, String)>;
 
-/// Asks a node to measure its round-trip time to a member. The reply is JSON.
+/// Asks a node to measure its round-trip time to a member. The response is JSON.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "String")]
 #[peer_message(kind = "memberlist.rtt/1", lane = Urgent)]
@@ -166,7 +166,7 @@ impl Report {
     }
 }
 
-/// Starts the actor that answers the admin queries of peers.
+/// Starts the actor that responds to the admin queries of peers.
 pub(crate) fn serve(admin: &Arc<AdminState>) -> Result<(), Stopped> {
     let reporter = Reporter { admin: Arc::downgrade(admin) }.start();
 
@@ -181,9 +181,9 @@ pub(crate) fn serve(admin: &Arc<AdminState>) -> Result<(), Stopped> {
     Ok(())
 }
 
-/// The actor that answers the admin queries of peers, and runs the node's periodic checks of itself.
+/// The actor that responds to the admin queries of peers, and runs the node's periodic checks of itself.
 ///
-/// When the routes are dropped, the actor sends empty replies until it stops at its next tick.
+/// When the routes are dropped, the actor sends empty responses until it stops at its next tick.
 struct Reporter {
     admin: Weak<AdminState>,
 }
@@ -218,7 +218,7 @@ impl Handler<Pinged> for Reporter {
 
     fn handle(&mut self, _: Pinged, _: &mut Context<Self>) {
         if let Some(admin) = self.admin.upgrade() {
-            local::record_ping_reply(&admin);
+            local::record_ping_response(&admin);
         }
     }
 }
@@ -379,12 +379,12 @@ pub(crate) async fn collected(admin: &AdminState, responses: &Reports, silent: &
 
 /// Requests a report directly from each of the given members.
 async fn ask_directly(admin: &AdminState, ids: Vec<NodeId>) -> Reports {
-    let replies = admin.node.ask_all(Select::Only(ids), &AskReport, REPORT_TIMEOUT);
-    replies.map(|(id, reply)| (id.name().to_owned(), parse_report(reply))).collect().await
+    let responses = admin.node.ask_all(Select::Only(ids), &AskReport, REPORT_TIMEOUT);
+    responses.map(|(id, response)| (id.name().to_owned(), parse_report(response))).collect().await
 }
 
-fn parse_report(reply: Result<String, AskError>) -> Result<Report, NoReport> {
-    let json = reply?;
+fn parse_report(response: Result<String, AskError>) -> Result<Report, NoReport> {
+    let json = response?;
     serde_json::from_str(&json).map_err(|_| NoReport::NotServed)
 }
 
@@ -437,9 +437,9 @@ pub(crate) async fn seen_as(admin: &AdminState, member: &str) -> BTreeMap<String
     add_node(view.local().name(), &states(&view));
 
     let request = AskStates { of: Some(member.to_owned()) };
-    let mut replies = admin.node.ask_all(Select::Others, &request, REPORT_TIMEOUT);
-    while let Some((id, reply)) = replies.next().await {
-        if let Ok(states) = reply {
+    let mut responses = admin.node.ask_all(Select::Others, &request, REPORT_TIMEOUT);
+    while let Some((id, response)) = responses.next().await {
+        if let Ok(states) = response {
             add_node(id.name(), &states);
         }
     }

@@ -157,7 +157,7 @@ async fn serve(node: &Cluster, serving: &Serving, settings: Settings, http_liste
         tokio::join!(supervise(serving, run_server), http_server);
     }
 
-    // Even without a server, the thread must keep answering the admin queries of peers.
+    // Even without a server, the thread must keep responding to the admin queries of peers.
     #[cfg(not(unix))]
     tokio::join!(serving.stopped(), http_server);
 }

@@ -45,7 +45,7 @@ impl StreamPermits {
     }
 }
 
-/// The state that the route handlers and the actor that answers peers have in common.
+/// The state that the route handlers and the actor that responds to peers have in common.
 pub(crate) struct AdminState {
     pub(crate) node: Cluster,
     pub(crate) data: ClusterData,

@@ -70,15 +70,15 @@ impl<S: StateMachine> Raft<S> {
         })
     }
 
-    /// Runs a query against the state machine. The answer reflects every write that succeeded before this
+    /// Runs a query against the state machine. The response reflects every write that succeeded before this
     /// call.
     ///
     /// # Errors
     /// Returns the same errors as [`write`](Self::write), except [`RaftError::Unknown`].
     pub async fn read(&self, query: &S::Query, within: Duration) -> Result<S::Answer, RaftError> {
         let call = Call::Read(encode_request(query)?);
-        let answer = self.voters.call(&call, Some(&self.types), within).await?;
-        decode(&answer).map_err(|why| RaftError::Refused(format!("cannot decode the answer: {why}")))
+        let response = self.voters.call(&call, Some(&self.types), within).await?;
+        decode(&response).map_err(|why| RaftError::Refused(format!("cannot decode the answer: {why}")))
     }
 
     /// Returns the handle for inspecting the voters and changing the membership.

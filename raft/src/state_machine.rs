@@ -53,6 +53,6 @@ pub trait StateMachine: Default + Serialize + DeserializeOwned + Send + 'static 
     /// command.
     fn apply(&mut self, command: Self::Command) -> Self::Outcome;
 
-    /// Answers a query.
+    /// Responds to a query.
     fn query(&self, query: Self::Query) -> Self::Answer;
 }

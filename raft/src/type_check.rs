@@ -126,7 +126,7 @@ async fn describe(peer: &Peer, within: Duration) -> Result<Vec<Bytes>, String> {
         return Ok(descriptions);
     }
 
-    // A missing handler can also mean that the voter is still starting. Once the voter answers an `Inquiry`,
+    // A missing handler can also mean that the voter is still starting. Once the voter responds to an `Inquiry`,
     // all of its handlers are registered, so ask again.
     inquire(peer, within).await?;
     let descriptions = request_schemas(peer, within).await?;

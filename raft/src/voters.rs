@@ -42,7 +42,7 @@ enum AttemptError {
     NotExecuted(String),
     /// The call may have been executed.
     Unknown(String),
-    /// The call was refused, or the answer to a read cannot be sent. The call is not retried.
+    /// The call was refused, or the response to a read cannot be sent. The call is not retried.
     Refused(String),
 }
 
@@ -241,7 +241,7 @@ impl Voters {
             }
         };
 
-        // A failed read is normally retried, but an answer that cannot be sent would fail again.
+        // A failed read is normally retried, but a response that cannot be sent would fail again.
         if let Call::Read(_) = call
             && let Err(AskError::Reply(why)) = &response
         {
@@ -254,8 +254,7 @@ impl Voters {
                 types.forget(&leader.peer);
             }
         }
-        let reply = response?;
-        Ok(reply.result?)
+        Ok(response?.result?)
     }
 }
 
@@ -263,7 +262,7 @@ impl Voters {
 fn is_cached_leader_valid(leader: &Leader, response: &Result<Reply, AskError>) -> bool {
     match response {
         Ok(Reply { result: Err(Failure::NotLeader), .. }) => false,
-        Ok(reply) => reply.membership_index == leader.membership_index,
+        Ok(response) => response.membership_index == leader.membership_index,
         // Overload says nothing about the leadership.
         Err(AskError::Send(SendError::Full) | AskError::NotSent(NotSent::Never(Cause::Busy))) => true,
         Err(_) => false,

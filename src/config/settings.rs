@@ -202,7 +202,7 @@ settings! {
     /// Must not exceed `probe_interval`. Default: 500 ms (WAN: 3 s, local: 200 ms).
     #[serde(with = "crate::config::span")]
     probe_timeout: Duration as Span = ms(500), wan: secs(3), local: ms(200) => ms(1)..=secs(60);
-    /// Number of members asked to ping a target that did not answer a direct ping (indirect probes).
+    /// Number of members asked to ping a target that did not respond to a direct ping (indirect probes).
     ///
     /// Range: 0 to 16. Default: 3 (local: 1).
     indirect_checks: u32 = 3, local: 1 => 0..=16;
@@ -258,7 +258,7 @@ settings! {
     /// Maximum time that a host may be unresponsive without being declared dead, for example during a VM
     /// migration or a switch failover.
     ///
-    /// A host is unresponsive if it neither answers pings nor accepts connections. If other members confirm
+    /// A host is unresponsive if it neither responds to pings nor accepts connections. If other members confirm
     /// this, the host is declared dead soon after the limit. A stopped or overloaded process gets more time,
     /// because its kernel still accepts connections. A host that pauses repeatedly is subject to
     /// `flap_limit`.
@@ -619,7 +619,7 @@ settings! {
     ///
     /// Range: 1 to 65,536. Default: 16.
     max_relays_per_source: usize = 16 => 1..=65_536;
-    /// Maximum number of pings from unknown senders that this node answers per second, across all such
+    /// Maximum number of pings from unknown senders that this node responds to per second, across all such
     /// senders.
     ///
     /// A sender is unknown if it is not a member, or if it sends from an address other than its advertised

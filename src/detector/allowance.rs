@@ -180,10 +180,10 @@ mod tests {
             let datagram = len(&envelope, &vec![Message::Ping(ping(seq)); count]);
             let mut allowance = Allowance::new(datagram, envelope.len());
             let answered = (0..count).filter(|_| allowance.ping(seq, false).is_ok()).count();
-            let answer = len(&envelope, &[Message::Ack(Ack::empty(seq))]);
-            assert!((1..=datagram / answer).contains(&answered), "{answered} of {count}");
+            let response = len(&envelope, &[Message::Ack(Ack::empty(seq))]);
+            assert!((1..=datagram / response).contains(&answered), "{answered} of {count}");
             assert!(
-                answered == count || (answered + 1) * answer > datagram,
+                answered == count || (answered + 1) * response > datagram,
                 "the budget allowed another ack"
             );
 
@@ -191,8 +191,8 @@ mod tests {
             let mut allowance = Allowance::new(datagram, envelope.len());
             let own = NodeId::new("n", 7);
             let asked = (0..count).filter(|_| allowance.indirect_ping(&request(seq), &own, false).is_ok());
-            let answer = len(&envelope, &[Message::Nack(Nack { seq })]);
-            assert!((1..=datagram / answer).contains(&asked.count()));
+            let response = len(&envelope, &[Message::Nack(Nack { seq })]);
+            assert!((1..=datagram / response).contains(&asked.count()));
         }
     }
 
@@ -200,8 +200,8 @@ mod tests {
     fn member_gets_payload_and_updates_once_per_datagram() {
         use Piggyback::{No, Yes};
         let mut allowance = Allowance::new(1000, 2);
-        let answers = [false, true, true, false].map(|is_member| allowance.ping(1, is_member));
-        assert_eq!(answers, [Ok(No), Ok(Yes), Ok(No), Ok(No)]);
+        let responses = [false, true, true, false].map(|is_member| allowance.ping(1, is_member));
+        assert_eq!(responses, [Ok(No), Ok(Yes), Ok(No), Ok(No)]);
     }
 
     #[test]
@@ -210,12 +210,12 @@ mod tests {
         let own = NodeId::new("n", 7);
         let datagram = len(&envelope, &vec![Message::IndirectPing(request(1)); 200]);
         let mut allowance = Allowance::new(datagram, envelope.len());
-        let answers: Vec<_> = (0..200).map(|_| allowance.indirect_ping(&request(1), &own, true)).collect();
+        let responses: Vec<_> = (0..200).map(|_| allowance.indirect_ping(&request(1), &own, true)).collect();
         let one = len(&envelope, &[Message::Ping(ping(u32::MAX))])
             + len(&envelope, &[Message::Nack(Nack { seq: 1 })])
             + len(&envelope, &[Message::Ack(Ack::empty(1))]);
-        let carried_out = answers.iter().filter(|answer| answer.is_ok()).count();
+        let carried_out = responses.iter().filter(|response| response.is_ok()).count();
         assert_eq!(carried_out, 1 + datagram / one);
-        assert_eq!(answers.last(), Some(&Err(ProbeDropReason::TooMuchAsked)));
+        assert_eq!(responses.last(), Some(&Err(ProbeDropReason::TooMuchAsked)));
     }
 }

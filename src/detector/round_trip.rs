@@ -250,8 +250,8 @@ mod tests {
     fn usual_round_trip_is_the_median_of_recent_samples() {
         let mut known = RoundTrip::default();
         assert_eq!(known.usual(), Duration::ZERO);
-        let mut after = |answers: &[u64]| {
-            for millis in answers {
+        let mut after = |responses: &[u64]| {
+            for millis in responses {
                 known.note_any(Duration::from_millis(*millis));
             }
             known.usual().as_millis()

@@ -318,7 +318,7 @@ impl<T> Relays<T> {
     /// Handles a request from `requester` for the broadcasts `ids`. If this node still has a requested
     /// broadcast, it queues the broadcast for `requester`.
     ///
-    /// Each call to [`Self::send`] answers a member's requests with at most one packet of `max_body_size`
+    /// Each call to [`Self::send`] responds to a member's requests with at most one packet of `max_body_size`
     /// bytes. This limit guards against amplification attacks, in which the source address of a request is
     /// forged.
     pub fn answer<R: ?Sized>(

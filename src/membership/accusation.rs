@@ -60,7 +60,7 @@ pub enum Evidence {
 }
 
 impl Evidence {
-    /// Returns the name of this kind of evidence as used in JSON and metrics, such as `no_answer` or
+    /// Returns the name of this kind of evidence as used in JSON and metrics, such as `no_response` or
     /// `refused`.
     pub fn kind(self) -> &'static str {
         match self {
@@ -85,7 +85,7 @@ impl Evidence {
 
     /// Returns `true` if a suspicion with this evidence should be broadcast.
     ///
-    /// Returns `false` if several peers were asked to ping the member and none of them replied. In that case
+    /// Returns `false` if several peers were asked to ping the member and none of them responded. In that case
     /// the reporting node is probably not receiving packets itself, and its reports would only disrupt
     /// healthy members.
     #[doc(alias = "should_broadcast")]

@@ -44,7 +44,7 @@ impl NodeId {
     }
 
     /// The wildcard instance number, which matches any instance of a node. If a ping is addressed to a node's
-    /// name and this number, the node answers regardless of its actual instance number. Randomly chosen
+    /// name and this number, the node responds regardless of its actual instance number. Randomly chosen
     /// instance numbers never have this value.
     pub const ANY_RUN: u64 = 0;
 

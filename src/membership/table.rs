@@ -66,7 +66,7 @@ old_names!(membership::table);
 ///
 /// This is also the minimum interval between two corrections to a node with outdated membership state. For
 /// corrections, half a probe interval is used instead if that is shorter.
-const ANSWER_INTERVAL: Duration = Duration::from_secs(1);
+const RESPONSE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval between scans for expired tombstones.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
@@ -97,7 +97,7 @@ pub struct Members {
     /// because an alive message that exceeds `conflict_reports` is dropped, which a refusal must not cause.
     refusal_reports: KeyedRateLimit<Name>,
     /// Limits the corrections that are sent to nodes with outdated state.
-    answers: KeyedRateLimit<Name>,
+    responses: KeyedRateLimit<Name>,
     name_conflicts: NameConflicts,
     /// Time at which a member most recently left the cluster. This node rebroadcasts leave messages when a
     /// returning member may have missed them, and then resets this field to `None`.
@@ -125,7 +125,7 @@ impl Members {
 
         // Keep the interval short, so that a peer that repeats its suspicion after one probe interval gets
         // another response.
-        let correction_interval = ANSWER_INTERVAL.min(config.suspicion_base() / 2);
+        let correction_interval = RESPONSE_INTERVAL.min(config.suspicion_base() / 2);
         Self {
             tombstones: Tombstones::new(config.max_tombstones, config.tombstone_retention),
             flaps: FlapDamping::new(&config),
@@ -139,9 +139,9 @@ impl Members {
             restored: Arc::default(),
             replacement_scan: None,
             unconfirmed_deaths: UnconfirmedDeaths::default(),
-            refusal_reports: KeyedRateLimit::new(ANSWER_INTERVAL),
-            conflict_reports: KeyedRateLimit::new(ANSWER_INTERVAL),
-            answers: KeyedRateLimit::new(correction_interval),
+            refusal_reports: KeyedRateLimit::new(RESPONSE_INTERVAL),
+            conflict_reports: KeyedRateLimit::new(RESPONSE_INTERVAL),
+            responses: KeyedRateLimit::new(correction_interval),
             name_conflicts: NameConflicts::default(),
             last_leave: None,
             leaving: false,

@@ -398,9 +398,9 @@ mod tests {
             }
             view(members)
         });
-        let answers: Vec<_> = (0..30).map(|seed| exchange(&a, &b, seed).0[1].clone()).collect();
-        assert!(answers.iter().all(|names| names.len() < 300));
-        assert_eq!(answers.iter().flatten().collect::<BTreeSet<_>>().len(), 1000);
+        let responses: Vec<_> = (0..30).map(|seed| exchange(&a, &b, seed).0[1].clone()).collect();
+        assert!(responses.iter().all(|names| names.len() < 300));
+        assert_eq!(responses.iter().flatten().collect::<BTreeSet<_>>().len(), 1000);
     }
 
     #[test]

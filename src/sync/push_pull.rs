@@ -218,7 +218,7 @@ pub fn rival<'a>(local: &Member, peer: &'a State) -> Option<&'a Alive> {
 }
 
 /// Returns the sorted 4-byte fingerprints of all members in `view`. A node sends this list to a peer, and the
-/// peer replies with the [members that are not in the list](rest).
+/// peer responds with the [members that are not in the list](rest).
 pub fn known(view: &View) -> Bytes {
     let mut fingerprints: Vec<u32> =
         view.members().fingerprinted().map(|(fingerprint, _)| fingerprint).collect();

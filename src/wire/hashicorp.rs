@@ -166,7 +166,7 @@ fn decode_versions(numbers: &[u8]) -> Result<Versions, WireError> {
 }
 
 /// Returns the fields that identify the sender of a ping. The sender's address is left out, so the receiver
-/// replies to the source address of the packet.
+/// responds to the source address of the packet.
 fn ping_source(id: &NodeId) -> PingSource<'_> {
     PingSource { node: id.name(), ..PingSource::default() }
 }

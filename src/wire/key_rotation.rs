@@ -1,4 +1,4 @@
-//! Key rotation messages. A command changes a peer's keys, label or encryption mode, and the peer replies
+//! Key rotation messages. A command changes a peer's keys, label or encryption mode, and the peer responds
 //! with its status. Both messages are sent only over encrypted streams.
 //!
 //! ```text

@@ -352,7 +352,7 @@ pub fn read(bytes: &[u8]) -> Result<Frame<'_>, WireError> {
         // These three frames extend to the end of the input.
         ONE_WAY | REQUEST_WITHIN | BROADCAST => return read_message(code, rest),
         ACK => return read_ack(rest),
-        ANSWER => return read_answer(rest),
+        ANSWER => return read_response(rest),
         ANSWERED => Frame::Answered(read_u64(&mut rest)?),
         PING => Frame::Ping(read_u64(&mut rest)?),
         PONG => Frame::Pong(read_u64(&mut rest)?),
@@ -383,7 +383,7 @@ fn read_ack(mut rest: &[u8]) -> Result<Frame<'_>, WireError> {
 }
 
 #[inline]
-fn read_answer(mut rest: &[u8]) -> Result<Frame<'_>, WireError> {
+fn read_response(mut rest: &[u8]) -> Result<Frame<'_>, WireError> {
     let number = read_u64(&mut rest)?;
     let lane = read_lane(&mut rest)?;
     let request_number = read_u64(&mut rest)?;

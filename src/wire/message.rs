@@ -26,7 +26,7 @@ pub enum Message {
     IndirectPing(IndirectPing),
     /// The response to a ping.
     Ack(Ack),
-    /// A report that the target of an indirect ping has not answered yet. The member that was asked to ping
+    /// A report that the target of an indirect ping has not responded yet. The member that was asked to ping
     /// the target sends this report.
     Nack(Nack),
     /// A report that a member is suspected to have failed.
@@ -76,14 +76,14 @@ impl Message {
 pub struct Ping {
     /// An unpredictable sequence number, which the ack echoes.
     pub seq: u32,
-    /// The node that the ping is meant for. The receiver answers only if its own name and instance ID match
+    /// The node that the ping is meant for. The receiver responds only if its own name and instance ID match
     /// this ID. [`NodeId::ANY_RUN`] matches any instance, and [`NodeId::anybody`] matches any node.
     pub target: NodeId,
     /// The sender.
     pub from: NodeId,
 }
 
-/// A request to ping another member. The receiver of the request forwards the target's [`Ack`], or replies
+/// A request to ping another member. The receiver of the request forwards the target's [`Ack`], or responds
 /// with a [`Nack`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct IndirectPing {
@@ -123,7 +123,7 @@ impl Ack {
     }
 }
 
-/// A report that the target of an indirect ping has not answered yet. The member that was asked to ping the
+/// A report that the target of an indirect ping has not responded yet. The member that was asked to ping the
 /// target sends this report. An [`Ack`] may still follow.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Nack {

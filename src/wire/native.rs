@@ -32,7 +32,9 @@ mod streams;
 
 pub use self::payload::{Unreadable, decode_payload, diagnose, encode_payload, unreadable};
 pub use self::relay::{RELAY_OVERHEAD, decode_relay, encode_graft, encode_i_have, encode_relay};
-pub(super) use self::streams::{DecodedReply, SyncStep, decode_reply_with_step, encode_reply_with_step};
+pub(super) use self::streams::{
+    DecodedResponse, SyncStep, decode_response_with_step, encode_response_with_step,
+};
 pub use self::streams::{
     decode_address, decode_hello, decode_order, decode_reply, decode_standing, decode_welcome,
     encode_address, encode_hello, encode_order, encode_reply, encode_standing, encode_welcome,

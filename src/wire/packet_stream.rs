@@ -3,7 +3,7 @@
 //!
 //! A packet stream starts as a [ping stream](super::stream::StreamKind::Ping) whose first frame is a
 //! [`Greeting`] instead of a ping. The *dialler* is the node that opens the connection. The other node, the
-//! *acceptor*, replies with its own greeting. Both nodes then send [records](Record):
+//! *acceptor*, responds with its own greeting. Both nodes then send [records](Record):
 //!
 //! ```text
 //! greeting:  FF flags instance(8) address(18) source(18) name

@@ -19,7 +19,7 @@ use bytes::{Buf, Bytes};
 
 use super::message::Remembered;
 pub use super::message::StateHeader;
-use super::native::{DecodedReply, SyncStep};
+use super::native::{DecodedResponse, SyncStep};
 pub use super::refusal::Refusal;
 use super::{Wire, WireError, hashicorp, native};
 use crate::membership::versions::GroupVersions;
@@ -283,7 +283,7 @@ impl State {
 
         let header = StateHeader { user_len: saturating_u32(tail.len()), ..header };
         let mut encoded_header = Vec::with_capacity(TYPICAL_HEADER_LEN);
-        native::encode_reply_with_step(&Ok(header), Some(step), &mut encoded_header);
+        native::encode_response_with_step(&Ok(header), Some(step), &mut encoded_header);
         [encoded_header.into(), members, tail]
     }
 
@@ -336,8 +336,9 @@ impl State {
     /// # Errors
     /// Returns a [`WireError`] if the input is malformed.
     pub fn begin(bytes: Bytes) -> Result<Result<Unchecked, Refusal>, WireError> {
-        let DecodedReply { reply, step, consumed: header_len } = native::decode_reply_with_step(&bytes)?;
-        let mut header = match reply {
+        let DecodedResponse { response, step, consumed: header_len } =
+            native::decode_response_with_step(&bytes)?;
+        let mut header = match response {
             Ok(header) => header,
             // Nothing may follow a refusal.
             Err(_) if header_len < bytes.len() => return Err(WireError::Trailing),

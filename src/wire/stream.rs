@@ -36,7 +36,7 @@ pub fn may_be_alert(response: [u8; 4]) -> bool {
 pub enum StreamKind {
     /// A full state exchange (push/pull).
     PushPull,
-    /// A fallback ping to a node that did not answer over UDP.
+    /// A fallback ping to a node that did not respond over UDP.
     Ping,
     /// A connection of a [link](crate::link).
     Link,

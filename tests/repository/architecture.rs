@@ -55,7 +55,7 @@ forwarder  function  traced_addr  address_tables
 channel
 handlers
 send_queues
-answers  broadcasts  outcome  senders  subscription  traced_response  transfers
+broadcasts  outcome  responses  senders  subscription  traced_response  transfers
 affinity  detached  message_bytes  type_mismatches",
     ..NODE
 };

@@ -554,8 +554,8 @@ impl ClusterBuilder {
     /// | Any other situation. | gives up after 15 s |
     ///
     /// A replica that has not found its cluster is unready, and keeps searching. From the first request to `/readyz` or
-    /// call of [`Cluster::readiness`], it has no keys, singletons or jobs. Until then, it takes them once it has given up, and
-    /// takes fenced keys unless it is refused. A lone replica that relies on its rejoin file also needs its
+    /// call of [`Cluster::readiness`], it has no keys, singletons or jobs. Until then, it takes them once it has given
+    /// up, and takes fenced keys unless it is refused. A lone replica that relies on its rejoin file also needs its
     /// readiness checks to pass before it works.
     ///
     /// New replicas can found a second cluster if DNS omits the running one for 15 s, or if no seed refuses
@@ -686,19 +686,19 @@ impl ClusterBuilder {
 
         // The startup runs on the node's own thread, which is the application's arbiter or a new thread.
         // `Process::start` lets a test suspend the node, and does nothing otherwise.
-        let (reply, response) = oneshot::channel();
+        let (responder, response) = oneshot::channel();
         let dedicated_thread = if let Some(arbiter) = self.arbiter {
             let startup = Process::start(start::start(plan, advertised, NodeThread::Arbiter));
             let is_spawned = arbiter.spawn(async move {
                 let result = startup.await;
-                let _ = reply.send(result);
+                let _ = responder.send(result);
             });
             if !is_spawned {
                 return Err(arbiter_stopped());
             }
             None
         } else {
-            let main = move || Process::start(start::run_dedicated_thread(plan, advertised, reply));
+            let main = move || Process::start(start::run_dedicated_thread(plan, advertised, responder));
             let thread = thread::start("memberlist", main).map_err(StartError::Thread)?;
             Some(thread)
         };

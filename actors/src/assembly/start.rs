@@ -78,22 +78,22 @@ impl Drop for StartedNode {
 /// A seed source, and the random generator for its searches.
 type SeedSearch = (RunningSource, Xoshiro256PlusPlus);
 
-/// Runs a node on its dedicated thread until the node stops. The result of the startup is sent through `reply`.
+/// Runs a node on its dedicated thread until the node stops. The result of the startup is sent through `responder`.
 /// The startup is cancelled if the receiver is dropped.
 pub(crate) async fn run_dedicated_thread(
     plan: StartPlan,
     advertised: Advertised,
-    mut reply: oneshot::Sender<Result<StartedNode, StartError>>,
+    mut responder: oneshot::Sender<Result<StartedNode, StartError>>,
 ) {
     let result = tokio::select! {
         biased;
-        () = reply.closed() => return,
+        () = responder.closed() => return,
         result = start(plan, advertised, NodeThread::Dedicated) => result,
     };
 
     // The thread exits when this function returns, so after a successful start it waits until the node has stopped.
     let done = result.as_ref().ok().map(|started| started.handle.done.follow());
-    let _ = reply.send(result);
+    let _ = responder.send(result);
     if let Some(mut done) = done {
         let _ = done.until(|is_done| *is_done).await;
     }

@@ -81,7 +81,7 @@ impl Cluster {
 /// Registers the handler that tells polling peers which of this node's addresses have ended.
 fn serve_polls(node: &HandleContext) -> Result<Subscription, Stopped> {
     let exposed = node.messaging.exposed.clone();
-    let respond = move |poll: FindEnded| poll.answer(&exposed);
+    let respond = move |poll: FindEnded| poll.respond(&exposed);
     node.register(Registration::responder(DEFAULT_HANDLER, respond))
 }
 

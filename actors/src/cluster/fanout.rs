@@ -9,8 +9,8 @@ use futures_core::Stream;
 use memberlist_protocol::membership::{Member, NodeId};
 
 use crate::cluster::Cluster;
-use crate::messaging::answers::{PendingAnswer, poll_first};
 use crate::messaging::peer::Peer;
+use crate::messaging::responses::{AwaitedResponse, poll_first};
 use crate::messaging::send_queues::losses;
 use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::{AskError, Cause, NotSent, SendError, peer_message};
@@ -89,7 +89,7 @@ impl Cluster {
         within: Duration,
     ) -> impl Stream<Item = (NodeId, Result<M::Result, AskError>)> + Send + Unpin + use<M> {
         let encoded = peer_message::encode(msg);
-        let send_request = |peer: Peer| -> PendingAnswer<'static, _> {
+        let send_request = |peer: Peer| -> AwaitedResponse<'static, _> {
             let response = peer.request_if_reachable::<M>(encoded.clone(), within);
             (peer.id().clone(), Box::pin(response))
         };
@@ -141,7 +141,7 @@ impl Peer {
 
 /// A stream of the responses to pending requests.
 struct Responses<R> {
-    pending: Vec<PendingAnswer<'static, Result<R, AskError>>>,
+    pending: Vec<AwaitedResponse<'static, Result<R, AskError>>>,
 }
 
 impl<R> Stream for Responses<R> {

@@ -71,14 +71,14 @@ impl Cluster {
     /// remaining requests have enough time. After a request has expired in their backlog, they skip those that have
     /// waited for half of their time, until the backlog is gone or none has expired for one timeout. A request with a
     /// longer timeout than the expired request loses only half of that shorter timeout. A handler that needs over half
-    /// of the timeout answers almost nothing until the load falls.
+    /// of the timeout responds to almost nothing until the load falls.
     ///
     /// Expired requests stay in the mailbox of a stuck actor. After 65,536 of them or 256 MiB without any result, the
     /// actor gets only one request per second or per timeout, until it returns a result. That interval doubles with
     /// each further 32 MiB.
     ///
-    /// Responses are sent from the actor's thread. A handler that blocks that thread can therefore delay the responses to
-    /// the other requests in its mailbox. After its first burst, the node passes it one message at a time.
+    /// Responses are sent from the actor's thread. A handler that blocks that thread can therefore delay the responses
+    /// to the other requests in its mailbox. After its first burst, the node passes it one message at a time.
     ///
     /// # Replacing a handler
     /// Each message [`KIND`](PeerMessage::KIND) has one handler, whether registered by `serve`,

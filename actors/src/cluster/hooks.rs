@@ -31,8 +31,8 @@ use crate::runtime::rewritten_sources::SourceProblems;
 use crate::runtime::trace_hook::SpanLabel;
 
 impl Cluster {
-    /// Spawns a task on the node's thread. Prefer `tokio::spawn` with a [`WeakCluster`](crate::WeakCluster), because a task that
-    /// blocks this thread stalls the node.
+    /// Spawns a task on the node's thread. Prefer `tokio::spawn` with a [`WeakCluster`](crate::WeakCluster), because a
+    /// task that blocks this thread stalls the node.
     ///
     /// The task is cancelled when the node stops. If the task panics, the panic is logged and counted, and
     /// the task is not restarted.
@@ -87,7 +87,7 @@ impl Cluster {
     #[doc(hidden)]
     pub async fn can_connect(&self, addr: SocketAddr, timeout: Duration) -> Result<bool, Stopped> {
         let endpoint = self.node().endpoint.clone();
-        let (reply, response) = oneshot::channel();
+        let (responder, response) = oneshot::channel();
 
         // An endpoint may be called only from the node's thread.
         self.spawn(async move {
@@ -95,7 +95,7 @@ impl Cluster {
             let dial = endpoint.upgrade().map(|endpoint| endpoint.dial_without_handshake(addr));
             let Some(dial) = dial else { return };
             let is_connected = matches!(tokio::time::timeout(timeout, dial).await, Ok(Ok(_)));
-            let _ = reply.send(is_connected);
+            let _ = responder.send(is_connected);
         })?;
         response.await.map_err(|_| Stopped)
     }

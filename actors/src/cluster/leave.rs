@@ -17,7 +17,7 @@ use crate::public_types::leave_report::LeaveReport;
 use crate::public_types::{BeforeLeave, Stopped};
 use crate::runtime::clock::MAX_DURATION;
 use crate::runtime::inbox::Item;
-use crate::runtime::{Inbox, Reply, after, now};
+use crate::runtime::{Inbox, ResponseSender, after, now};
 
 /// The interval at which a leave checks handlers and links. Polling spares each message a notification.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -198,8 +198,9 @@ impl HandleContext {
     /// Marks this node as left in its own table, and sends the leave message. Returns the number of recipients.
     async fn send_leave_message(&self) -> Option<usize> {
         let mailboxes = &self.shared.mailboxes;
-        let message = command(&mailboxes.state, |reply| ToState::Leave { reply }).await?;
-        command(&mailboxes.queue, |reply| ToQueue::SendLeave(Box::new((message.clone(), reply)))).await
+        let message = command(&mailboxes.state, |responder| ToState::Leave { responder }).await?;
+        command(&mailboxes.queue, |responder| ToQueue::SendLeave(Box::new((message.clone(), responder))))
+            .await
     }
 
     /// Logs and returns the number of messages that the handlers have not finished.
@@ -247,11 +248,11 @@ fn half_of_time_until(deadline: Instant) -> Duration {
 }
 
 /// Sends an idempotent command to an actor, and returns the response. Repeats the command if the actor panics.
-async fn command<T: Item, R>(inbox: &Inbox<T>, build: impl Fn(Reply<R>) -> T) -> Option<R> {
+async fn command<T: Item, R>(inbox: &Inbox<T>, build: impl Fn(ResponseSender<R>) -> T) -> Option<R> {
     for _ in 0..MAX_ATTEMPTS {
-        let (reply, response) = oneshot::channel();
-        inbox.command(build(reply)).ok()?;
-        // An actor that panics drops the reply channel.
+        let (responder, response) = oneshot::channel();
+        inbox.command(build(responder)).ok()?;
+        // An actor that panics drops the response channel.
         if let Ok(response) = response.await {
             return Some(response);
         }

@@ -208,16 +208,16 @@ impl<M: PeerMessage<Result: NoResult>> Message for BroadcastMessage<M> {
 #[rtype(result = "()")]
 pub struct Shutdown;
 
-/// The response to a registration. Without a reply channel, it detaches the guard, which would otherwise be dropped.
+/// The response to a registration. Without a response channel, it detaches the guard, which would otherwise be dropped.
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct SubscriptionResponse(Result<Subscription, Stopped>);
 
 impl<M: Message<Result = Result<Subscription, Stopped>>> MessageResponse<Node, M> for SubscriptionResponse {
-    fn handle(self, _: &mut Context<Node>, reply: Option<OneshotSender<M::Result>>) {
+    fn handle(self, _: &mut Context<Node>, responder: Option<OneshotSender<M::Result>>) {
         let Self(result) = self;
-        if let Some(reply) = reply {
-            let _ = reply.send(result);
+        if let Some(responder) = responder {
+            let _ = responder.send(result);
         } else if let Ok(subscription) = result {
             subscription.detach();
         }

@@ -18,7 +18,7 @@ use crate::joining::attempts::JoinRequester;
 use crate::joining::{join, seed};
 use crate::messaging::subscription::Subscription;
 use crate::public_types::{Condition, JoinError, Joined, Stopped, UpdateError};
-use crate::runtime::{InboxRefusal, Reply};
+use crate::runtime::{InboxRefusal, ResponseSender};
 
 impl HandleContext {
     pub(crate) fn stop(&self) {
@@ -37,13 +37,13 @@ impl HandleContext {
         &self,
         future: impl Future<Output = T> + Send + 'static,
     ) -> Result<Option<T>, Stopped> {
-        let (mut reply, response) = oneshot::channel();
+        let (mut responder, response) = oneshot::channel();
         self.spawn(async move {
             tokio::select! {
                 biased;
-                () = reply.closed() => {}
+                () = responder.closed() => {}
                 output = future => {
-                    let _ = reply.send(output);
+                    let _ = responder.send(output);
                 }
             }
         })?;
@@ -87,7 +87,7 @@ impl HandleContext {
         }
 
         let update = Box::new(OwnUpdate { tags, meta, ..OwnUpdate::default() });
-        self.request_update(|reply| ToState::Update { update, reply }).await
+        self.request_update(|responder| ToState::Update { update, responder }).await
     }
 
     /// Returns the number of bytes that this node's tags and metadata would have on the wire after an update.
@@ -110,7 +110,7 @@ impl HandleContext {
         drain: Option<bool>,
     ) -> Result<(), UpdateError> {
         let update = Box::new(OwnUpdate { tag_changes, drain, ..OwnUpdate::default() });
-        self.request_update(|reply| ToState::Update { update, reply }).await
+        self.request_update(|responder| ToState::Update { update, responder }).await
     }
 
     pub(crate) async fn force_leave(self: &Arc<Self>, name: String) -> Result<(), UpdateError> {
@@ -120,16 +120,16 @@ impl HandleContext {
             let query = dead::query_peers_once(self.joining.clone());
             let _ = self.run_on_node_thread(query).await;
         }
-        self.request_update(|reply| ToState::ForceLeave { name: name.into(), reply }).await
+        self.request_update(|responder| ToState::ForceLeave { name: name.into(), responder }).await
     }
 
     /// Sends a command to the `NodeState` actor, and waits for its result.
     async fn request_update(
         &self,
-        build_command: impl FnOnce(Reply<Result<(), UpdateError>>) -> ToState,
+        build_command: impl FnOnce(ResponseSender<Result<(), UpdateError>>) -> ToState,
     ) -> Result<(), UpdateError> {
-        let (reply, response) = oneshot::channel();
-        let command = build_command(reply);
+        let (responder, response) = oneshot::channel();
+        let command = build_command(responder);
         self.shared.mailboxes.state.command(command).map_err(|refusal| match refusal {
             InboxRefusal::Busy => UpdateError::Busy,
             InboxRefusal::Closed => UpdateError::Stopped,

@@ -35,7 +35,7 @@ const MAX_BYTES: usize = 32 << 20;
 /// Maximum number of buffers kept for reuse.
 const MAX_SPARE_BUFFERS: usize = 64;
 
-/// An untyped message that is sent as a datagram once its recipient has answered a ping.
+/// An untyped message that is sent as a datagram once its recipient has responded to a ping.
 pub(crate) struct UntypedDatagram {
     pub(crate) to: Target,
     pub(crate) bytes: Bytes,

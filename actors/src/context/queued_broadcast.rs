@@ -8,14 +8,14 @@ use memberlist_protocol::gossip::queue::BroadcastOutcome;
 
 use crate::metrics::Counters;
 use crate::public_types::{Cause, NotSent};
-use crate::runtime::{Reply, now};
+use crate::runtime::{ResponseSender, now};
 
-/// A user broadcast that is queued for gossip, with its queue time and the reply channel for its outcome.
+/// A user broadcast that is queued for gossip, with its queue time and the response channel for its outcome.
 pub(crate) struct QueuedBroadcast {
     /// The time at which the broadcast was queued.
     pub(crate) at: Instant,
     /// Tells the caller whether the broadcast has spread.
-    pub(crate) reply: Reply<Result<(), NotSent>>,
+    pub(crate) responder: ResponseSender<Result<(), NotSent>>,
     /// A reference that is held while the broadcast is queued. A leaving node uses the reference count to
     /// wait until all of its own broadcasts have been sent.
     pub(crate) _unsent_token: Arc<()>,
@@ -31,7 +31,7 @@ impl QueuedBroadcast {
             BroadcastOutcome::Replaced => Err(NotSent::Never(Cause::Invalidated)),
             BroadcastOutcome::Pruned => Err(NotSent::Unknown(Cause::Busy)),
         };
-        let _ = queued.reply.send(result);
+        let _ = queued.responder.send(result);
     }
 
     /// Handles a message that has left the gossip queue, whatever the `outcome`. If the message has reached its

@@ -140,18 +140,20 @@ impl NodeShared {
             return Err(AskError::Send(SendError::NotAllowed(addr)));
         }
 
-        let (reply, response) = oneshot::channel();
+        let (responder, response) = oneshot::channel();
         let id = NodeId::new(name, NodeId::ANY_RUN);
-        let request =
-            ToDetector::Ping { target: Box::new((id, addr)), after_ping: Box::new(AfterPing::Report(reply)) };
+        let request = ToDetector::Ping {
+            target: Box::new((id, addr)),
+            after_ping: Box::new(AfterPing::Report(responder)),
+        };
         self.mailboxes.detector.command(request).map_err(|refusal| AskError::Send(refusal.into()))?;
         response.await.map_err(|_| self.lost_response())?
     }
 
     /// Asks FailureDetector for the probe statistics of all members.
     pub(crate) async fn probe_stats(&self) -> Result<BTreeMap<NodeId, ProbeStats>, AskError> {
-        let (reply, response) = oneshot::channel();
-        let request = ToDetector::Stats { reply };
+        let (responder, response) = oneshot::channel();
+        let request = ToDetector::Stats { responder };
         self.mailboxes.detector.command(request).map_err(|refusal| AskError::Send(refusal.into()))?;
         response.await.map_err(|_| self.lost_response())
     }

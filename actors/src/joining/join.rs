@@ -384,12 +384,12 @@ impl JoinOperation {
     /// Runs a push/pull with the node that is expected at `addr`.
     async fn push_pull(&self, addr: SocketAddr, identity: &SeedIdentity) -> Result<NodeId, JoinFailure> {
         let exchange = async {
-            let (reply, response) = oneshot::channel();
+            let (responder, response) = oneshot::channel();
             let (expected_name, purpose) = match identity {
                 SeedIdentity::Member(name) => (Some(name.clone()), PushPull::Rejoin),
                 SeedIdentity::Anybody | SeedIdentity::Host(..) => (None, PushPull::Join),
             };
-            let command = ToTransport::Join { addr, expected_name, purpose, reply };
+            let command = ToTransport::Join { addr, expected_name, purpose, responder };
             self.node.shared.mailboxes.transport.command(command).map_err(inbox_error)?;
             response.await.unwrap_or(Err(JoinError::Lost.into()))
         };
@@ -441,8 +441,8 @@ impl JoinOperation {
 /// A leave request may still be waiting in the `NodeState` actor's inbox. This function therefore sends the
 /// rejoin request even if the node does not appear to have left.
 async fn rejoin(shared: &NodeShared) -> Result<(), JoinError> {
-    let (reply, response) = oneshot::channel();
-    shared.mailboxes.state.command(ToState::Rejoin { reply }).map_err(inbox_error)?;
+    let (responder, response) = oneshot::channel();
+    shared.mailboxes.state.command(ToState::Rejoin { responder }).map_err(inbox_error)?;
     response.await.map_err(|_| JoinError::Lost)
 }
 

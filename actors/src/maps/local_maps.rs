@@ -19,7 +19,7 @@ use crate::messaging::context::MessagingContext;
 use crate::metrics::MapMetrics;
 use crate::network::Network;
 use crate::public_types::{FlushReport, SendError, ShareError, SyncState};
-use crate::runtime::Reply;
+use crate::runtime::ResponseSender;
 
 /// Maximum number of open maps, sets, cells and counters.
 const MAX_MAPS: usize = 256;
@@ -28,7 +28,7 @@ const MAX_MAPS: usize = 256;
 const MAX_NAME_LEN: usize = 64;
 
 /// Maximum number of times that a map handle sends one request to Replicator. A request is retried if
-/// Replicator panics before it replies.
+/// Replicator panics before it responds.
 const MAX_ATTEMPTS: usize = 3;
 
 pub(crate) struct LocalMaps {
@@ -171,7 +171,8 @@ impl LocalMaps {
             return (guard, Vec::new());
         }
 
-        let response = request(&self.common.node, |reply| ToReplicator::HandOver { timeout, reply }).await;
+        let response =
+            request(&self.common.node, |responder| ToReplicator::HandOver { timeout, responder }).await;
         let lost_names = match response {
             Some(lost_names) => lost_names,
             // Without a response, no handoff is confirmed.
@@ -184,34 +185,43 @@ impl LocalMaps {
 impl LocalMap {
     pub(crate) async fn flush(&self, timeout: Duration) -> FlushReport {
         let report =
-            request(self.node(), |reply| ToReplicator::Flush { map_id: self.map_id, timeout, reply }).await;
+            request(self.node(), |responder| ToReplicator::Flush { map_id: self.map_id, timeout, responder })
+                .await;
         report.unwrap_or(FlushReport::empty(SyncState::Unsynced))
     }
 
     pub(crate) async fn refresh(&self, timeout: Duration) -> FlushReport {
-        let report =
-            request(self.node(), |reply| ToReplicator::Refresh { map_id: self.map_id, timeout, reply }).await;
+        let report = request(self.node(), |responder| ToReplicator::Refresh {
+            map_id: self.map_id,
+            timeout,
+            responder,
+        })
+        .await;
         report.unwrap_or(FlushReport::empty(SyncState::Unsynced))
     }
 
     pub(crate) async fn look_up(&self, keys: Vec<Vec<u8>>) -> Option<Vec<Write>> {
-        let message = |reply| ToReplicator::LookUp { map_id: self.map_id, keys: keys.clone(), reply };
+        let message = |responder| ToReplicator::LookUp { map_id: self.map_id, keys: keys.clone(), responder };
         request(self.node(), message).await.flatten()
     }
 
     pub(crate) async fn close(&self, timeout: Duration) -> FlushReport {
         let report =
-            request(self.node(), |reply| ToReplicator::Close { map_id: self.map_id, timeout, reply }).await;
+            request(self.node(), |responder| ToReplicator::Close { map_id: self.map_id, timeout, responder })
+                .await;
         report.unwrap_or(FlushReport::empty(SyncState::Unsynced))
     }
 }
 
-/// Sends an idempotent request to Replicator, and repeats it if its reply channel is dropped, as in a panic. Returns
+/// Sends an idempotent request to Replicator, and repeats it if its response channel is dropped, as in a panic. Returns
 /// `None` if the node has stopped, or the map is closed.
-async fn request<T>(node: &MessagingContext, message: impl Fn(Reply<T>) -> ToReplicator) -> Option<T> {
+async fn request<T>(
+    node: &MessagingContext,
+    message: impl Fn(ResponseSender<T>) -> ToReplicator,
+) -> Option<T> {
     for _ in 0..MAX_ATTEMPTS {
-        let (reply, response) = oneshot::channel();
-        node.shared.mailboxes.replicator.push_unbounded(message(reply)).ok()?;
+        let (responder, response) = oneshot::channel();
+        node.shared.mailboxes.replicator.push_unbounded(message(responder)).ok()?;
         if let Ok(response) = response.await {
             return Some(response);
         }

@@ -19,7 +19,7 @@ type IsRunning = Box<dyn Fn() -> bool + Send>;
 #[derive(Default)]
 pub(crate) struct ExposedActors {
     actors: Mutex<SortedMap<u64, IsRunning>>,
-    /// The handler that answers the polls of watchers. It is registered with the first address.
+    /// The handler that responds to the polls of watchers. It is registered with the first address.
     pub(crate) responder: OnceLock<Result<Subscription, Stopped>>,
 }
 

@@ -46,9 +46,9 @@ pub(super) const CAPACITY: usize = 16;
 /// # }
 /// ```
 ///
-/// Use a channel to receive messages in your own loop, and [`handler_fn`](crate::handler_fn) otherwise. Drop a [`Receiver`] that
-/// you no longer read, because a [leave](crate::Cluster::leave) waits for its messages. Those messages are then
-/// lost. To lose none, keep reading until the channel ends, or until the node has left.
+/// Use a channel to receive messages in your own loop, and [`handler_fn`](crate::handler_fn) otherwise. Drop a
+/// [`Receiver`] that you no longer read, because a [leave](crate::Cluster::leave) waits for its messages. Those
+/// messages are then lost. To lose none, keep reading until the channel ends, or until the node has left.
 pub fn channel<M: Message<Result: Send> + Send + 'static>() -> (Recipient<M>, Receiver<M>) {
     let (sender, mailbox) = actix::dev::channel::channel(CAPACITY);
     (Addr::new(sender).recipient(), Receiver { mailbox })
@@ -109,7 +109,7 @@ impl<M: Message<Result: Send> + Send + 'static> Stream for Receiver<M> {
                 continue;
             }
 
-            let responder = Responder { reply: pending.reply, span: pending.span };
+            let responder = Responder { sender: pending.responder, span: pending.span };
             return Poll::Ready(Some((pending.message, responder)));
         }
     }
@@ -131,7 +131,7 @@ impl<M: Message<Result: Send> + Send + 'static> fmt::Debug for Receiver<M> {
 /// responder sends a successful response instead.
 pub struct Responder<R: 'static> {
     /// `None` if no caller waits for the response, or if it has been sent.
-    reply: Option<oneshot::Sender<R>>,
+    sender: Option<oneshot::Sender<R>>,
     span: HandlerSpan,
 }
 
@@ -145,9 +145,9 @@ impl<R> Responder<R> {
 
     /// Sends the response. Does nothing if no caller is waiting for it.
     pub fn send(mut self, result: R) {
-        without_arbiter(|| match self.reply.take() {
-            Some(reply) => {
-                let _ = reply.send(result);
+        without_arbiter(|| match self.sender.take() {
+            Some(sender) => {
+                let _ = sender.send(result);
             }
             None => drop(result),
         });
@@ -157,16 +157,18 @@ impl<R> Responder<R> {
 impl<R> Drop for Responder<R> {
     fn drop(&mut self) {
         without_arbiter(|| {
-            let mut reply = self.reply.take();
+            let mut sender = self.sender.take();
 
             // The downcast succeeds only if the result type is `()`.
-            let any_reply: &mut dyn Any = &mut reply;
-            let Some(unit_reply) = any_reply.downcast_mut::<Option<oneshot::Sender<()>>>() else { return };
+            let any_sender: &mut dyn Any = &mut sender;
+            let Some(unit_sender) = any_sender.downcast_mut::<Option<oneshot::Sender<()>>>() else {
+                return;
+            };
             // During a panic, the message has not been handled, so its sender must not see a success.
-            if let Some(unit_reply) = unit_reply.take()
+            if let Some(unit_sender) = unit_sender.take()
                 && !std::thread::panicking()
             {
-                let _ = unit_reply.send(());
+                let _ = unit_sender.send(());
             }
         });
     }
@@ -181,7 +183,7 @@ impl<R> fmt::Debug for Responder<R> {
 /// A message, with a response channel if the sender waits for the result.
 pub(super) struct PendingMessage<M: Message, S = ()> {
     pub(super) message: M,
-    pub(super) reply: Option<oneshot::Sender<M::Result>>,
+    pub(super) responder: Option<oneshot::Sender<M::Result>>,
     deadline: Option<Deadline>,
     pub(super) span: HandlerSpan,
     /// A value that is created on the sender's thread when the message is sent.
@@ -192,7 +194,7 @@ impl<M: Message, S> PendingMessage<M, S> {
     /// Returns whether the sender has stopped waiting for the response, or the request's deadline has passed.
     /// actix itself does not check the deadline.
     pub(super) fn is_abandoned(&self) -> bool {
-        self.reply.as_ref().is_some_and(oneshot::Sender::is_closed)
+        self.responder.as_ref().is_some_and(oneshot::Sender::is_closed)
             || self.deadline.is_some_and(Deadline::has_passed)
     }
 }
@@ -200,13 +202,19 @@ impl<M: Message, S> PendingMessage<M, S> {
 /// The form in which a mailbox without an actor stores a message of type `M`.
 pub(super) trait MailboxEntry<M: Message> {
     /// Runs on the sender's thread.
-    fn new(message: M, reply: Option<oneshot::Sender<M::Result>>) -> Self;
+    fn new(message: M, responder: Option<oneshot::Sender<M::Result>>) -> Self;
 }
 
 impl<M: Message, S: Default> MailboxEntry<M> for PendingMessage<M, S> {
-    fn new(message: M, reply: Option<oneshot::Sender<M::Result>>) -> Self {
+    fn new(message: M, responder: Option<oneshot::Sender<M::Result>>) -> Self {
         // The sending code passes the deadline and the span in thread-local variables.
-        Self { message, reply, deadline: Deadline::take(), span: HandlerSpan::offered(), stamp: S::default() }
+        Self {
+            message,
+            responder,
+            deadline: Deadline::take(),
+            span: HandlerSpan::offered(),
+            stamp: S::default(),
+        }
     }
 }
 
@@ -241,8 +249,8 @@ impl<M: Message, E: 'static> Handler<M> for MessageSlot<E> {
 pub(super) struct NoContext;
 
 impl<M: Message, E: MailboxEntry<M> + Send + 'static> ToEnvelope<MessageSlot<E>, M> for NoContext {
-    fn pack(message: M, reply: Option<oneshot::Sender<M::Result>>) -> Envelope<MessageSlot<E>> {
-        let slot = MessageSlot { entry: Some(E::new(message, reply)) };
+    fn pack(message: M, responder: Option<oneshot::Sender<M::Result>>) -> Envelope<MessageSlot<E>> {
+        let slot = MessageSlot { entry: Some(E::new(message, responder)) };
         Envelope::with_proxy(Box::new(slot))
     }
 }

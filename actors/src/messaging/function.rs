@@ -14,7 +14,7 @@ use tracing::Instrument;
 use tracing::instrument::Instrumented;
 
 use crate::messaging::channel::{CAPACITY, MailboxEntry, MessageSlot, PendingMessage, channel, poll_message};
-use crate::messaging::handlers::{Batch, Call, CallReply, FunctionEntry};
+use crate::messaging::handlers::{Batch, Call, CallResponder, FunctionEntry};
 use crate::public_types::handler_span::HandlerSpan;
 use crate::runtime::now;
 use crate::runtime::tasks::SendTask;
@@ -87,8 +87,8 @@ where
                     slice.end_call().await;
                 }
                 Work::Batch(mut batch) => {
-                    while let Some((call, reply)) = batch.next_call() {
-                        let handling = handle_call(call, reply, handler.clone());
+                    while let Some((call, responder)) = batch.next_call() {
+                        let handling = handle_call(call, responder, handler.clone());
                         let _ = AssertUnwindSafe(handling).catch_unwind().await;
                         slice.end_call().await;
                     }
@@ -103,7 +103,7 @@ where
 /// particular order.
 ///
 /// Prefer this to [`handler_fn`] if the handler waits for a database or for other nodes. With the size of a
-/// connection pool as its limit, the handler also keeps answering under overload. A limit of 0 is treated as 1.
+/// connection pool as its limit, the handler also keeps responding under overload. A limit of 0 is treated as 1.
 ///
 /// # Panics
 /// Panics if called outside a tokio or actix runtime.
@@ -160,8 +160,8 @@ enum Work<M: Message> {
 }
 
 impl<M: Message> MailboxEntry<M> for Work<M> {
-    fn new(message: M, reply: Option<oneshot::Sender<M::Result>>) -> Self {
-        Self::Message(PendingMessage::new(message, reply))
+    fn new(message: M, responder: Option<oneshot::Sender<M::Result>>) -> Self {
+        Self::Message(PendingMessage::new(message, responder))
     }
 }
 
@@ -203,24 +203,24 @@ async fn handle_message<M: Message, Fut: Future<Output = M::Result>>(
         return;
     }
 
-    let PendingMessage { message, reply, span, .. } = pending;
+    let PendingMessage { message, responder, span, .. } = pending;
     let result = call_in_span(handler, message, &span).await;
-    if let Some(reply) = reply {
-        let _ = reply.send(result);
+    if let Some(responder) = responder {
+        let _ = responder.send(result);
     }
 }
 
 /// Handles a message from a batch, unless its deadline has passed.
 async fn handle_call<M: Message, Fut: Future<Output = M::Result>>(
     call: Call<M>,
-    reply: CallReply<'_, M::Result>,
+    responder: CallResponder<'_, M::Result>,
     handler: impl FnOnce(M) -> Fut,
 ) {
     if call.is_late(now) {
         return;
     }
     let result = call_in_span(handler, call.msg, &call.span).await;
-    reply.send(result);
+    responder.send(result);
 }
 
 /// Calls the handler. If the message has a span, both the call and the returned future run inside that span.

@@ -7,7 +7,6 @@
 pub(crate) mod address;
 pub(crate) mod address_tables;
 pub(crate) mod affinity;
-pub(crate) mod answers;
 pub(crate) mod broadcasts;
 pub(crate) mod channel;
 pub(crate) mod context;
@@ -24,6 +23,7 @@ pub(crate) mod peer;
 pub(crate) mod peer_link;
 pub(crate) mod recipients;
 pub(crate) mod requests;
+pub(crate) mod responses;
 pub(crate) mod send_queues;
 pub(crate) mod senders;
 pub(crate) mod subscription;

@@ -95,7 +95,7 @@ impl Drop for OutcomeCell {
     }
 }
 
-/// Returns the error to report when a message's reply channel was dropped inside this node. The error states
+/// Returns the error to report when a message's response channel was dropped inside this node. The error states
 /// that the delivery outcome is unknown.
 pub(crate) fn lost(stopped: &AtomicBool) -> NotSent {
     let cause = if stopped.load(Relaxed) { Cause::Stopped } else { Cause::Lost };

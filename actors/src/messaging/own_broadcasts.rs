@@ -167,7 +167,7 @@ impl MessagingContext {
             replaces,
             message,
             when_alone,
-            reply: outcome_sender,
+            responder: outcome_sender,
             unsent_token: self.broadcasts.clone(),
         };
         self.shared.mailboxes.queue.command(ToQueue::Broadcast(Box::new(request)))?;

@@ -64,7 +64,7 @@ impl<M: PeerMessage<Result = ()>> Forward<M> for RemoteTarget<M> {
         format!("{:?}", self.remote.peer.trace)
     }
 
-    fn forward(&mut self, Forwarded { msg, reply, sent_at }: Forwarded<M>) -> Option<Waiting> {
+    fn forward(&mut self, Forwarded { msg, responder, sent_at }: Forwarded<M>) -> Option<Waiting> {
         if let Some(failure) = failure_since(&self.remote.peer, M::KIND, sent_at) {
             report_dropped(&self.remote.peer, M::KIND, &failure);
             return None;
@@ -78,8 +78,8 @@ impl<M: PeerMessage<Result = ()>> Forward<M> for RemoteTarget<M> {
             // A panic in the application's `Serialize` is reported as the loss of this message.
             if let Err(error) = queued.unwrap_or_else(|panic| Err(SendError::Encode(panic))) {
                 report_dropped(&remote.peer, M::KIND, &error);
-            } else if let Some(reply) = reply {
-                let _ = reply.send(());
+            } else if let Some(responder) = responder {
+                let _ = responder.send(());
             }
         }))
     }

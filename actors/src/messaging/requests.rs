@@ -72,13 +72,13 @@ impl MessagingContext {
         let lane = self.lane_for(peer, handler, M::LANE, bytes.len())?;
         let link = self.link_to(peer)?;
 
-        let (reply, response) = oneshot::channel();
+        let (responder, response) = oneshot::channel();
         let request = OutboundMessage {
             trace: trace.map(Box::new),
             kind: MessageKind::Ask(handler, deadline.into_std()),
             find_type: Some(MessageType::find::<M>),
             bytes,
-            report: DeliveryReport::Ask(Some(reply)),
+            report: DeliveryReport::Ask(Some(responder)),
             position: 0,
             when_full,
         };

@@ -7,7 +7,7 @@
 //! An unencrypted message must come from one of these addresses:
 //!
 //! - The member's advertised address.
-//! - An address that replied when this node pinged the advertised address.
+//! - An address that responded when this node pinged the advertised address.
 //!
 //! If the source address is not known yet, this node pings the member to verify the address.
 
@@ -67,9 +67,9 @@ impl Senders {
 /// Pings the member's advertised address until an ack arrives, or the attempts are used up.
 async fn ping_until_acked(shared: &NodeShared, member: &Member) {
     for _ in 0..MAX_PING_ATTEMPTS {
-        let (reply, response) = oneshot::channel();
+        let (responder, response) = oneshot::channel();
         let target = Box::new((member.id.clone(), member.addr));
-        shared.push_update(ToDetector::Ping { target, after_ping: Box::new(AfterPing::Report(reply)) });
+        shared.push_update(ToDetector::Ping { target, after_ping: Box::new(AfterPing::Report(responder)) });
 
         if let Ok(Ok(_round_trip)) = response.await {
             return;

@@ -209,13 +209,13 @@ where
     A: Actor<Context = Context<A>> + Handler<M>,
     M: Message<Result: Send> + Send + 'static,
 {
-    fn pack(message: M, reply: Option<oneshot::Sender<M::Result>>) -> Envelope<Proxy<A>> {
+    fn pack(message: M, responder: Option<oneshot::Sender<M::Result>>) -> Envelope<Proxy<A>> {
         // This runs on the sender's thread, where the node offers the span and the deadline of a peer's message.
         let span = HandlerSpan::offered().get().cloned().unwrap_or_else(Span::current);
         let deadline = Deadline::take();
 
         let call: Call<A> = Box::new(move |actor, ctx| {
-            let is_cancelled = reply.as_ref().is_some_and(oneshot::Sender::is_closed);
+            let is_cancelled = responder.as_ref().is_some_and(oneshot::Sender::is_closed);
             if is_cancelled || deadline.is_some_and(Deadline::has_passed) {
                 return;
             }
@@ -223,7 +223,7 @@ where
             let _entered = span.enter();
             let mut response = actor.handle(message, ctx);
             instrument_response::<A, M>(&mut response, &span);
-            response.handle(ctx, reply);
+            response.handle(ctx, responder);
         });
         Envelope::with_proxy(Box::new(Proxy { call: Some(call) }))
     }

@@ -92,9 +92,9 @@ drop_reasons! {
     /// An application message did not decode as the type that its handler expects.
     Undecodable "users" "undecodable"
     /// The response to a peer's request could not be sent.
-    AnswerUnfit "users" "answer_lost"
+    ResponseUnfit "users" "answer_lost"
     /// A peer's response was a duplicate, or arrived when this node was no longer waiting for it.
-    AnswerUnheard "users" "answer_unheard"
+    ResponseUnheard "users" "answer_unheard"
     /// A probe result was dropped because a subscriber's queue was full.
     PingUnheard "users" "ping_unheard"
     /// A link event was dropped because a subscriber's queue was full.

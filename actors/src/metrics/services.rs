@@ -10,8 +10,8 @@ use memberlist_protocol::membership::Name;
 
 use super::accusers::OTHER;
 
-/// Maximum number of names of one kind, such as singletons, that get their own metrics. The metrics of any further names
-/// are combined under the name `other`.
+/// Maximum number of names of one kind, such as singletons, that get their own metrics. The metrics of any further
+/// names are combined under the name `other`.
 pub(super) const MAX_NAMES: usize = 256;
 
 /// The metrics of one named group of keyed actors on one node.
@@ -39,7 +39,8 @@ pub struct KeyedMetrics {
     pub backups: u64,
     /// The size of all states that `keep_state` has saved on this node, including backups.
     pub state_bytes: u64,
-    /// The number of this node's slots that lost both copies within the lifetime of a state, here or at an earlier owner.
+    /// The number of this node's slots that lost both copies within the lifetime of a state, here or at an earlier
+    /// owner.
     pub maybe_lost_slots: u64,
 }
 
@@ -98,7 +99,7 @@ pub struct RateLimitMetrics {
     pub allowed: u64,
     /// The number of checks on this node that were refused.
     pub refused: u64,
-    /// The number of those checks that were decided without the key's owner, because it did not answer in time or
+    /// The number of those checks that were decided without the key's owner, because it did not respond in time or
     /// had just crashed.
     pub fallbacks: u64,
     /// The number of keys that this node stores.

@@ -352,7 +352,7 @@ metrics_table! {
     refuted_by_others: u64 = refuted_by_others {}
     { Counter "memberlist_refutations" "" ["by"] "suspicions refuted" }
         = vec![("self", metrics.refutations), ("others", metrics.refuted_by_others)];
-    /// Probes that a member answered over a stream because no datagram got through.
+    /// Probes to which a member responded over a stream because no datagram got through.
     udp_lost: u64 = udp_lost {
         Counter "memberlist_udp_lost" "" [] "probes answered only over a stream"
     }

@@ -255,8 +255,8 @@ pub enum NodeEvent {
         /// [`Config::max_state_size`](crate::Config::max_state_size).
         max: usize,
     },
-    /// Peers have declared this node dead, for example after a pause or a partition. The event follows once a peer answers
-    /// this node again.
+    /// Peers have declared this node dead, for example after a pause or a partition. The event follows once a peer
+    /// responds to this node again.
     ///
     /// For the peers, this node's [addresses](crate::Remote::ended) have ended, although they still work.
     /// Repeat the subscriptions that gave them out.

@@ -393,7 +393,7 @@ mod tests {
         Copied { a: u64, b: u64 } -> "u64";
         Swapped { b: u64, a: u64 } -> "u64";
         Other { x: u64, y: u64 } -> "u64";
-        Answers { a: u64, b: u64 } -> "String";
+        Responses { a: u64, b: u64 } -> "String";
         Panics { a: u64, b: Fragile } -> "()";
     }
 
@@ -411,14 +411,14 @@ mod tests {
         let add = MessageType::of::<Add>();
         assert_eq!((add.kind(), add.name().ends_with("::Add")), ("a/1", true));
         assert!(add.is_like(&add) && add.is_like(&MessageType::of::<Copied>()));
-        assert!(!add.is_like(&MessageType::of::<Other>()) && !add.is_like(&MessageType::of::<Answers>()));
+        assert!(!add.is_like(&MessageType::of::<Other>()) && !add.is_like(&MessageType::of::<Responses>()));
         assert_eq!(
             add.differs_from(&MessageType::of::<Other>()),
             None,
             "renamed fields are not provably incompatible"
         );
         assert_eq!(
-            add.differs_from(&MessageType::of::<Answers>()).as_deref(),
+            add.differs_from(&MessageType::of::<Responses>()).as_deref(),
             Some("in the result `it` is written as text and read as u64")
         );
     }
@@ -426,7 +426,7 @@ mod tests {
     #[test]
     fn description_of_swapped_fields_is_refused_and_a_missing_one_is_accepted() {
         let add = MessageType::of::<Add>();
-        assert_eq!(add.check_written_as(MessageType::of::<Answers>().description()), Ok(()));
+        assert_eq!(add.check_written_as(MessageType::of::<Responses>().description()), Ok(()));
         assert_eq!(add.check_written_as(&[]), Ok(()));
         assert_eq!(
             add.check_written_as(MessageType::of::<Swapped>().description()).unwrap_err(),

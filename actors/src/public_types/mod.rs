@@ -1,6 +1,7 @@
 //! Public data types: errors, events, join states, and requests to the application.
 
 pub(crate) mod address;
+pub(crate) mod delegate_requests;
 pub(crate) mod display;
 pub(crate) mod embedded;
 pub(crate) mod errors;
@@ -12,7 +13,6 @@ pub(crate) mod leave_report;
 pub(crate) mod link_observer;
 pub(crate) mod message_type;
 pub(crate) mod peer_message;
-pub(crate) mod questions;
 pub(crate) mod readable;
 pub(crate) mod readiness;
 pub(crate) mod replication;
@@ -20,8 +20,8 @@ pub(crate) mod serialize;
 pub(crate) mod trace_hook;
 pub(crate) mod upload;
 
+pub(crate) use self::delegate_requests::*;
 pub(crate) use self::errors::*;
 pub(crate) use self::events::*;
 pub(crate) use self::join_state::*;
-pub(crate) use self::questions::*;
 pub(crate) use self::replication::*;

@@ -39,9 +39,9 @@ const MAX_UPDATE_BYTES: usize = 8 << 20;
 /// memory, a queue frees any larger allocation as soon as it becomes empty.
 const IDLE_CAPACITY: usize = 4;
 
-/// The channel on which an actor replies to a message. If it is dropped without a reply, the caller gets an
+/// The channel on which an actor responds to a message. If it is dropped without a response, the caller gets an
 /// error.
-pub(crate) type Reply<T> = oneshot::Sender<T>;
+pub(crate) type ResponseSender<T> = oneshot::Sender<T>;
 
 /// A message type whose variants have names, so that traces and fail points can refer to them.
 pub(crate) trait Named {
@@ -161,7 +161,7 @@ impl<T: Item> Inbox<T> {
     }
 
     /// Queues a control message. If the inbox is full or closed, the message is dropped together with its
-    /// [`Reply`].
+    /// [`ResponseSender`].
     pub(crate) fn command(&self, item: T) -> Result<(), InboxRefusal> {
         self.push_control(item, self.max_control)
     }
@@ -289,7 +289,7 @@ impl<T: Item> Inbox<T> {
         wanted
     }
 
-    /// Closes the inbox and drops all items, so that callers waiting for a reply get an error.
+    /// Closes the inbox and drops all items, so that callers waiting for a response get an error.
     pub(crate) fn close(&self) {
         let mut queues = lock(&self.queues);
         queues.is_closed = true;
@@ -467,7 +467,7 @@ impl<T: Item> Stream for Wakeups<T> {
 ///     ToActor => actor;
 ///     "tick" Tick,
 ///     "packet" Packet(Bytes),
-///     "ping" Ping { to: NodeId, reply: Reply<Duration> },
+///     "ping" Ping { to: NodeId, responder: ResponseSender<Duration> },
 /// }
 /// ```
 macro_rules! messages {

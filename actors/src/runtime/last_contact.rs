@@ -36,11 +36,11 @@ impl ContactClock {
         Self { time_of_day, last_contact: Mutex::default(), was_probed: AtomicBool::new(false) }
     }
 
-    /// Records a peer's answer to a message that this node sent at `sent_at`.
+    /// Records a peer's response to a message that this node sent at `sent_at`.
     ///
-    /// The answer may end an outage that was long enough for peers to declare this node dead. In that case,
+    /// The response may end an outage that was long enough for peers to declare this node dead. In that case,
     /// returns the duration of the outage. Otherwise, returns `None`.
-    pub(crate) fn record_answer(
+    pub(crate) fn record_response(
         &self,
         sent_at: Instant,
         config: &Config,
@@ -63,8 +63,8 @@ impl ContactClock {
         outage
     }
 
-    /// Records that peers have declared this node dead, although they still answer it. The contact then does not count
-    /// as [recent](Self::is_recent) for a while.
+    /// Records that peers have declared this node dead, although they still respond to it. The contact then does not
+    /// count as [recent](Self::is_recent) for a while.
     pub(crate) fn doubt(&self, now: Instant, config: &Config, member_count: usize) {
         lock(&self.last_contact).monotonic.doubt(now, config, member_count);
     }

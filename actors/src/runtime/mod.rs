@@ -29,7 +29,7 @@ pub(crate) mod user_thread;
 pub(crate) mod waits;
 
 pub(crate) use self::clock::{after, now};
-pub(crate) use self::inbox::{Inbox, InboxRefusal, Reply, Timer, Wakeup, Wakeups};
+pub(crate) use self::inbox::{Inbox, InboxRefusal, ResponseSender, Timer, Wakeup, Wakeups};
 pub(crate) use self::latest::{Follower, Latest};
 pub(crate) use self::logs::{LogLine, Subject, log};
 pub(crate) use self::restarts::Restarts;
@@ -88,7 +88,7 @@ pub(crate) struct Core {
     pub(crate) contact: ContactClock,
     pub(crate) node_events: Publisher<NodeEvent>,
     pub(crate) link_events: Publisher<LinkEvent>,
-    /// Publishes an event each time a peer answers one of this node's probes.
+    /// Publishes an event each time a peer responds to one of this node's probes.
     pub(crate) pings: Publisher<Pinged>,
     /// Whether the node's join state has ever been ready. Such a node belongs to a cluster that may have data.
     pub(crate) is_established: AtomicBool,
@@ -196,17 +196,17 @@ impl Core {
         }
     }
 
-    /// Records a peer's answer to a message that this node sent at `sent_at`. `member_count` is the number of live
+    /// Records a peer's response to a message that this node sent at `sent_at`. `member_count` is the number of live
     /// members.
     ///
-    /// The answer may end an outage that was long enough for peers to declare this node dead. In that case,
+    /// The response may end an outage that was long enough for peers to declare this node dead. In that case,
     /// returns the duration of the outage. Otherwise, returns `None`.
-    pub(crate) fn record_answer(&self, sent_at: Instant, member_count: usize) -> Option<Duration> {
-        self.contact.record_answer(sent_at, &self.config, member_count)
+    pub(crate) fn record_response(&self, sent_at: Instant, member_count: usize) -> Option<Duration> {
+        self.contact.record_response(sent_at, &self.config, member_count)
     }
 
     /// Records that this node has just been in contact with a peer.
     pub(crate) fn record_contact(&self, member_count: usize) {
-        let _ = self.record_answer(now(), member_count);
+        let _ = self.record_response(now(), member_count);
     }
 }

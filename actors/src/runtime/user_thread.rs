@@ -53,7 +53,7 @@ impl<T: Send + 'static> UserThread<T> {
         job: impl FnOnce(&mut T, &mut ResultSender<R>) -> Result<R, ThreadError> + Send + 'static,
     ) -> Result<R, ThreadError> {
         let (mut sender, receiver) = oneshot::channel();
-        let run_and_reply = move |value: &mut T| {
+        let run_and_respond = move |value: &mut T| {
             let result = match catch(|| job(value, &mut sender)) {
                 Ok(result) => result,
                 Err(panic) => Err(ThreadError::Panicked(panic)),
@@ -61,7 +61,7 @@ impl<T: Send + 'static> UserThread<T> {
             let _ = sender.send(result);
         };
 
-        self.jobs.send(Box::new(run_and_reply)).await.map_err(|_| ThreadError::Gone)?;
+        self.jobs.send(Box::new(run_and_respond)).await.map_err(|_| ThreadError::Gone)?;
         receiver.await.unwrap_or(Err(ThreadError::Gone))
     }
 }

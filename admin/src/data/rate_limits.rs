@@ -37,7 +37,7 @@ impl ClusterData {
     /// Returns what `key` has left, without counting a request. An unknown key has its whole burst.
     ///
     /// # Errors
-    /// Returns a [`DataError`] if the limiter is not exposed, or if the key's owner does not answer in two seconds.
+    /// Returns a [`DataError`] if the limiter is not exposed, or if the key's owner does not respond in two seconds.
     pub async fn rate_limit(&self, name: &str, key: &str) -> Result<RateLimitStatus, DataError> {
         let limiter = self.exposed_limiter(name)?;
         let Some(allowance) = allowance(&limiter, key).await else {

@@ -1,4 +1,4 @@
-//! Answers the surveys of peers. In a survey, a peer asks every member for the status of its maps, jobs, keyed
+//! Responds to the surveys of peers. In a survey, a peer asks every member for the status of its maps, jobs, keyed
 //! actors or topics.
 
 use actix_memberlist::internal::LibraryHandlers;
@@ -10,22 +10,22 @@ use super::maps::MapStatus;
 use super::survey::{AskData, Status};
 use super::topics::TopicStatus;
 
-/// The number of surveys that a node answers concurrently. Further requests wait in the node's queue.
+/// The number of surveys that a node responds to concurrently. Further requests wait in the node's queue.
 const MAX_SURVEYS: usize = 16;
 
-/// Answers on the current runtime until the node stops.
+/// Responds on the current runtime until the node stops.
 pub(crate) fn serve(node: &Cluster) -> Result<(), Stopped> {
     let weak_node = node.downgrade();
     let handler = concurrent_handler_fn(MAX_SURVEYS, async move |AskData { subject }| {
         let Some(node) = weak_node.upgrade() else { return String::new() };
-        answer(&node, &subject).await
+        respond(&node, &subject).await
     });
     LibraryHandlers(node).serve(handler)?.detach();
     Ok(())
 }
 
 /// Returns this node's items as JSON, or an empty string if the subject is unknown.
-async fn answer(node: &Cluster, subject: &str) -> String {
+async fn respond(node: &Cluster, subject: &str) -> String {
     match subject {
         MapStatus::SUBJECT => items_json::<MapStatus>(node).await,
         JobStatus::SUBJECT => items_json::<JobStatus>(node).await,

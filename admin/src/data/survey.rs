@@ -1,4 +1,4 @@
-//! Surveys, which collect the status of one kind of data from the members, and merge their answers.
+//! Surveys, which collect the status of one kind of data from the members, and merge their responses.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of peers that a survey asks, because each of them needs a connection.
 const MAX_PEERS: usize = 256;
 
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The merged status of one kind of data on all members.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -21,13 +21,14 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
 pub struct Survey<T> {
     /// The maps, jobs, groups of actors or topics.
     pub items: Vec<T>,
-    /// The members that did not answer. They are unresponsive, have no admin routes, or run version 0.1.3 or older.
+    /// The members that did not respond. They are unresponsive, have no admin routes, or run version 0.1.3 or older.
     pub missing: Vec<String>,
     /// The number of members that were not asked, because a survey covers at most 256 peers.
     pub unasked: usize,
 }
 
-/// Asks a node for its part of a survey. The reply is a JSON array, so that other versions can ignore unknown fields.
+/// Asks a node for its part of a survey. The response is a JSON array, so that other versions can ignore unknown
+/// fields.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "String")]
 #[peer_message(kind = "memberlist.data/1")]
@@ -60,14 +61,14 @@ pub(super) async fn survey<T: Status>(node: &Cluster) -> Survey<T> {
     peers.truncate(MAX_PEERS);
 
     let request = AskData { subject: T::SUBJECT.to_owned() };
-    let replies = node.ask_all(Select::Only(peers), &request, ANSWER_TIMEOUT);
-    let (mut items, mut replies) = tokio::join!(T::of_node(node), replies.collect::<Vec<_>>());
-    // The result must not depend on the order in which the replies arrive.
-    replies.sort_by(|(left_id, _), (right_id, _)| left_id.cmp(right_id));
+    let responses = node.ask_all(Select::Only(peers), &request, RESPONSE_TIMEOUT);
+    let (mut items, mut responses) = tokio::join!(T::of_node(node), responses.collect::<Vec<_>>());
+    // The result must not depend on the order in which the responses arrive.
+    responses.sort_by(|(left_id, _), (right_id, _)| left_id.cmp(right_id));
 
     let mut missing = Vec::new();
-    for (id, reply) in replies {
-        let peer_items = reply.ok().and_then(|json| serde_json::from_str::<Vec<T>>(&json).ok());
+    for (id, response) in responses {
+        let peer_items = response.ok().and_then(|json| serde_json::from_str::<Vec<T>>(&json).ok());
         match peer_items {
             Some(peer_items) => items.extend(peer_items),
             None => missing.push(id.name().to_owned()),

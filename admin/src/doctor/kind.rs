@@ -45,7 +45,7 @@ pub(crate) enum Kind {
     Keys,
     /// A member's cluster label differs from the label of most members.
     Label,
-    /// Peers answer probes only over TCP.
+    /// Peers respond to probes only over TCP.
     Udp,
     /// UDP is blocked, so the reporting node sends its packets over TCP although it is not in TCP-only mode.
     UdpFallback,

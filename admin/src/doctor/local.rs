@@ -56,7 +56,7 @@ fn lacks_descriptors() -> bool {
 /// Returns how long the node has been isolated, or `None` if peers respond to it.
 fn isolated_for(admin: &AdminState) -> Option<Duration> {
     let view = admin.node.view();
-    let silence = admin.recent().time_since_last_answer(now())?;
+    let silence = admin.recent().time_since_last_response(now())?;
     if silence <= ISOLATION_THRESHOLD {
         return None;
     }
@@ -67,9 +67,9 @@ fn isolated_for(admin: &AdminState) -> Option<Duration> {
     is_isolated.then_some(silence)
 }
 
-/// Records that a peer answered a ping.
-pub(crate) fn record_ping_reply(admin: &AdminState) {
-    admin.recent().record_answer(now());
+/// Records that a peer responded to a ping.
+pub(crate) fn record_ping_response(admin: &AdminState) {
+    admin.recent().record_response(now());
 }
 
 /// Records the node's counters and tests which peers it can reach. Each test connection is closed

@@ -44,13 +44,13 @@ impl History {
         self.ping_count = (self.ping_count + 1).min(u64::BITS);
     }
 
-    /// Returns the number of pings that were lost since the last answer.
+    /// Returns the number of pings that were lost since the last response.
     fn consecutive_losses(&self) -> u32 {
         self.loss_bits.trailing_ones()
     }
 
     /// Returns the number of pings that were answered since the last loss.
-    fn consecutive_answers(&self) -> usize {
+    fn consecutive_responses(&self) -> usize {
         self.loss_bits.trailing_zeros().min(self.ping_count) as usize
     }
 
@@ -105,7 +105,7 @@ impl Pings {
             .collect()
     }
 
-    /// Records which pings of a series were lost. Returns the number of pings lost since the last answer.
+    /// Records which pings of a series were lost. Returns the number of pings lost since the last response.
     pub(super) fn record(&mut self, peer: &str, losses: &[bool]) -> u32 {
         let Some(history) = self.measured.get_mut(peer) else { return 0 };
         for &is_lost in losses {
@@ -114,7 +114,7 @@ impl Pings {
         history.check_count = history.check_count.saturating_add(1);
 
         let consecutive_losses = history.consecutive_losses();
-        if history.consecutive_answers() >= CLEAN_SERIES {
+        if history.consecutive_responses() >= CLEAN_SERIES {
             self.measured.remove(peer);
         }
         consecutive_losses

@@ -87,8 +87,8 @@ fn loss_findings(reports: &ReachByNode<'_>) -> Vec<Located> {
         return Vec::from_iter(loss_between_two_nodes(first, second, reports));
     }
 
-    // The report of a lossy member often arrives too late, so every member that answers some pings is a
-    // candidate. A member that neither reports nor answers has a finding of its own.
+    // The report of a lossy member often arrives too late, so every member that responds to some pings is a
+    // candidate. A member that neither reports nor responds has a finding of its own.
     let mut candidates = BTreeSet::from_iter(reporters);
     for (name, loss) in reports.values().flat_map(|reach| &reach.losses) {
         if loss.missed < MIN_MISSED_PINGS {
@@ -113,8 +113,8 @@ fn loss_between_two_nodes(first: &str, second: &str, reports: &ReachByNode<'_>) 
     Some(finding.reported_by(&both).located_at(first))
 }
 
-/// Returns a finding if the member answers the pings of no peer at all (a blocked path), or if most of its peers report
-/// lost pings to it (packet loss).
+/// Returns a finding if the member responds to the pings of no peer at all (a blocked path), or if most of its peers
+/// report lost pings to it (packet loss).
 fn loss_of_member(member: &str, reports: &ReachByNode<'_>) -> Option<Located> {
     // A node that has fallen back to TCP cannot observe loss, so it does not count.
     let peers = reports.iter().filter(|(name, reach)| **name != member && !reach.has_fallen_back);
@@ -126,12 +126,12 @@ fn loss_of_member(member: &str, reports: &ReachByNode<'_>) -> Option<Located> {
 
     let reporter_count = reporters.len();
     let mean_share = losses.iter().map(|loss| loss.share).sum::<f32>() / peer_count as f32;
-    let answers_no_peer = reporter_count == peer_count && losses.iter().all(|loss| loss.missed > 0);
+    let responds_to_no_peer = reporter_count == peer_count && losses.iter().all(|loss| loss.missed > 0);
     let is_reported_by_majority = reporter_count * 2 > peer_count;
     // Paths that pass no ping at all are blocked, which has another finding and another remedy.
     let passes_some_pings = losses.iter().any(|loss| loss.missed < MIN_MISSED_PINGS);
 
-    let finding = if answers_no_peer && peer_count > 2 {
+    let finding = if responds_to_no_peer && peer_count > 2 {
         let are_peers_tcp_only = reports.iter().all(|(name, reach)| *name == member || reach.tcp_only);
         let protocol = if are_peers_tcp_only { "TCP" } else { "UDP" };
         let text = format!("{member} answers no {protocol} pings from any of its {peer_count} peers");

@@ -90,7 +90,7 @@ pub(crate) struct Recent {
     /// The duration and end time of the last pause of the process.
     last_pause: Option<(Duration, Instant)>,
     /// When a peer last answered a ping.
-    last_answer: Option<Instant>,
+    last_response: Option<Instant>,
     /// The last time at which the node was isolated.
     last_isolation: Option<Instant>,
     /// The last time at which the process had no free file descriptor.
@@ -136,14 +136,14 @@ impl Recent {
         self.last_isolation.is_some_and(|last| now.saturating_duration_since(last) < RECOVERY_TIME)
     }
 
-    /// Records that a peer answered a ping.
-    pub(super) fn record_answer(&mut self, now: Instant) {
-        self.last_answer = Some(now);
+    /// Records that a peer responded to a ping.
+    pub(super) fn record_response(&mut self, now: Instant) {
+        self.last_response = Some(now);
     }
 
     /// Returns the time since a peer last answered, or `None` if no peer ever has.
-    pub(super) fn time_since_last_answer(&self, now: Instant) -> Option<Duration> {
-        self.last_answer.map(|last| now.saturating_duration_since(last))
+    pub(super) fn time_since_last_response(&self, now: Instant) -> Option<Duration> {
+        self.last_response.map(|last| now.saturating_duration_since(last))
     }
 
     pub(super) fn record_counters(&mut self, now: Instant, counters: Counters) {

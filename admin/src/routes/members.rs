@@ -172,8 +172,8 @@ pub(super) async fn rtt(
         let measurement = round_trips::measure(&admin.node, &name).await;
         measurement.ok_or_else(|| Refused::unknown_member(&name))?
     } else {
-        let reply = reports::round_trip(&admin, from, &name).await;
-        reply.ok_or_else(|| {
+        let response = reports::round_trip(&admin, from, &name).await;
+        response.ok_or_else(|| {
             Refused::conflict(format!("{from:?} did not report a round-trip time to {name:?}"))
         })?
     };

@@ -26,8 +26,8 @@ impl<S: StateMachine> State for S {
 
     fn query(&self, query: &[u8]) -> Result<Bytes, String> {
         guard(|| {
-            let answer = StateMachine::query(self, decode(query)?);
-            encode(&answer)
+            let response = StateMachine::query(self, decode(query)?);
+            encode(&response)
         })
     }
 

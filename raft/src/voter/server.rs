@@ -112,7 +112,7 @@ impl Server {
 
     /// Runs `work` for a message that is addressed to the voter with id `to`. Fails if the voter is not running, or
     /// has another id.
-    fn answer<T>(
+    fn respond<T>(
         &self,
         to: u64,
         work: impl AsyncFnOnce(&Session) -> Result<T, String> + 'static,
@@ -160,7 +160,7 @@ impl Handler<Append> for Server {
     type Result = ResponseFuture<Result<Appended, String>>;
 
     fn handle(&mut self, append: Append, _: &mut Context<Self>) -> Self::Result {
-        self.answer(append.to, async |session| session.append(append).await)
+        self.respond(append.to, async |session| session.append(append).await)
     }
 }
 
@@ -168,7 +168,7 @@ impl Handler<Heartbeat> for Server {
     type Result = ResponseFuture<Result<Appended, String>>;
 
     fn handle(&mut self, Heartbeat(append): Heartbeat, _: &mut Context<Self>) -> Self::Result {
-        self.answer(append.to, async |session| {
+        self.respond(append.to, async |session| {
             // openraft receives the heartbeat in any case, because the heartbeat resets the election timer.
             let appended = session.append(append).await?;
             if matches!(appended, Appended::All) && session.store.disk.busy_for() >= DISK_STALL_TIMEOUT {
@@ -183,7 +183,7 @@ impl Handler<RequestVote> for Server {
     type Result = ResponseFuture<Result<Ballot, String>>;
 
     fn handle(&mut self, request_vote: RequestVote, _: &mut Context<Self>) -> Self::Result {
-        self.answer(request_vote.to, async move |session| {
+        self.respond(request_vote.to, async move |session| {
             let raft = &session.raft;
             let request = request_vote.request(session.metrics(|metrics| metrics.vote));
             let response = if request_vote.is_pre_vote {
@@ -205,7 +205,7 @@ impl Handler<Transfer> for Server {
         _: &mut Context<Self>,
     ) -> Self::Result {
         let request = TransferLeaderRequest::new(vote.into(), successor, last.map(Into::into));
-        self.answer(to, async |session| {
+        self.respond(to, async |session| {
             let response = session.raft.handle_transfer_leader(request).await;
             let result = response.map_err(|fatal| fatal.to_string())?;
             result.map_err(|error| error.to_string())
@@ -217,7 +217,7 @@ impl Handler<Upload<Install>> for Server {
     type Result = ResponseFuture<Result<records::Vote, String>>;
 
     fn handle(&mut self, Upload { head, body, .. }: Upload<Install>, _: &mut Context<Self>) -> Self::Result {
-        self.answer(head.to, async move |session| {
+        self.respond(head.to, async move |session| {
             let vote = Vote::from(head.vote);
             let local_vote = session.metrics(|metrics| metrics.vote);
             let is_from_former_leader = vote < local_vote;

@@ -19,19 +19,19 @@ pub struct Allowance {
     pub retry_after: Duration,
 }
 
-/// Asks the key's owner, without counting a request. Returns `None` if the owner does not answer.
+/// Asks the key's owner, without counting a request. Returns `None` if the owner does not respond.
 pub async fn allowance(limiter: &RateLimiter, key: &str) -> Option<Allowance> {
     // A cost of 0 counts nothing.
-    let mut answer = ask_owner(limiter, new_check(key, 0)).await?;
-    if matches!(answer, Checked::Allowed { remaining: 0 }) {
+    let mut response = ask_owner(limiter, new_check(key, 0)).await?;
+    if matches!(response, Checked::Allowed { remaining: 0 }) {
         // The wait follows from the key's debt, which only a refusal contains. The highest cost provokes a refusal.
-        answer = ask_owner(limiter, new_check(key, u32::MAX)).await?;
+        response = ask_owner(limiter, new_check(key, u32::MAX)).await?;
     }
 
-    match answer {
+    match response {
         Checked::Allowed { remaining } => Some(Allowance { remaining, retry_after: Duration::ZERO }),
         Checked::Refused { remaining, debt, limit, .. } => {
-            // The answer's own retry time is for the highest cost. This is the time for a cost of 1.
+            // The response's own retry time is for the highest cost. This is the time for a cost of 1.
             let excess = debt.saturating_add(limit.interval).saturating_sub(limit.window);
             Some(Allowance { remaining, retry_after: Duration::from_nanos(excess) })
         }
@@ -44,6 +44,6 @@ async fn ask_owner(limiter: &RateLimiter, check: Check) -> Option<Checked> {
     let owner = state.owners().of(check.slot).cloned();
     match owner {
         Some(owner) => limiter.send_check(&owner, check, state.now(), TIMEOUT).await,
-        None => Some(state.answer(check)),
+        None => Some(state.respond(check)),
     }
 }

@@ -110,7 +110,7 @@ impl RateLimiterBuilder {
     /// with the least usage, but never a key whose requests are being refused.
     ///
     /// A key takes 16 to 32 bytes on its owner, whatever its length, and as much on each replica that
-    /// remembers its refusal. The default needs at most 16 MiB on each replica. While owners do not answer, a
+    /// remembers its refusal. The default needs at most 16 MiB on each replica. While owners do not respond, a
     /// replica can need twice that in addition.
     ///
     /// The keys are hashed to 1,024 slots of equal capacity, and the limiter logs a warning when a slot
@@ -135,7 +135,7 @@ impl RateLimiterBuilder {
     ///   number of replicas exceeds the burst, the shares add up to more than the limit. The same is true if
     ///   replicas that are not eligible still receive requests, because only the eligible replicas are
     ///   counted.
-    /// - If an owner always answers too late, its keys can get up to twice their rate. Raise `timeout` in
+    /// - If an owner always responds too late, its keys can get up to twice their rate. Raise `timeout` in
     ///   that case.
     /// - If two replicas cannot reach each other but both remain members, each keeps deciding from its share
     ///   for the other's keys, in addition to the owner's limit.
@@ -154,7 +154,7 @@ impl RateLimiterBuilder {
         Self { timeout, ..self }
     }
 
-    /// Allows a key its whole burst and its whole rate on this replica if the key's owner does not answer within the
+    /// Allows a key its whole burst and its whole rate on this replica if the key's owner does not respond within the
     /// [timeout](Self::timeout).
     ///
     /// Use this for pages and APIs, where a stalled or slow replica should cause no refusals on its peers. Never use
@@ -171,12 +171,12 @@ impl RateLimiterBuilder {
     /// uses one replica is refused below its limit.
     ///
     /// A client within its limit that sends at most one burst during a fault is not refused. For the next
-    /// fault, that burst returns at the whole rate, from about 0.1 s after the owner answers in time again.
+    /// fault, that burst returns at the whole rate, from about 0.1 s after the owner responds in time again.
     pub fn whole_burst_without_owner(self) -> Self {
         Self { fallback: Fallback::WholeBurst, ..self }
     }
 
-    /// Refuses a request if the key's owner does not answer within the [timeout](Self::timeout), instead of deciding
+    /// Refuses a request if the key's owner does not respond within the [timeout](Self::timeout), instead of deciding
     /// from a share of the limit.
     #[doc(alias = "fail closed")]
     pub fn refuse_without_owner(self) -> Self {
@@ -248,7 +248,7 @@ fn serve(node: &Cluster, state: &Arc<State>) -> Result<[Subscription; 3], Stoppe
     let number = handler_number(&state.name);
 
     let weak = Arc::downgrade(state);
-    let answer = move |check: Check| weak.upgrade().map_or(Checked::Gone, |state| state.answer(check));
+    let response = move |check: Check| weak.upgrade().map_or(Checked::Gone, |state| state.respond(check));
 
     let weak = Arc::downgrade(state);
     let receive = move |transfer: Transfer| weak.upgrade().is_some_and(|state| state.receive(transfer));
@@ -261,7 +261,7 @@ fn serve(node: &Cluster, state: &Arc<State>) -> Result<[Subscription; 3], Stoppe
     };
 
     Ok([
-        respond_in_place(node, number, answer)?,
+        respond_in_place(node, number, response)?,
         respond_in_place(node, number, receive)?,
         respond_in_place(node, number, reset)?,
     ])

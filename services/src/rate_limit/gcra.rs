@@ -26,7 +26,7 @@ pub struct Decision {
     /// The number of further requests with a cost of 1 that would be allowed now.
     pub remaining: u32,
     /// The time until a refused request can be allowed. Zero if the request is allowed, and [`Duration::MAX`] if its
-    /// cost exceeds the burst. At most one second if the request was refused because the key's owner did not answer.
+    /// cost exceeds the burst. At most one second if the request was refused because the key's owner did not respond.
     pub retry_after: Duration,
 }
 

@@ -1,7 +1,7 @@
 //! The handle of a rate limiter, and the path of a check.
 //!
 //! Each key belongs to a slot, and the replica that owns the slot decides. If the owner is *late*, which means that it
-//! does not answer in time, this replica decides alone from its *share* of the limit. It records what it allows as
+//! does not respond in time, this replica decides alone from its *share* of the limit. It records what it allows as
 //! *charges*, and passes them to the owner afterwards. A key's *debt* is its usage, as the time that it takes to repay.
 //! A slot is *orphaned* for a short time after its owner has crashed. The replicas that can own slots are the *hosts*.
 
@@ -23,14 +23,15 @@ use super::table::{Debt, KeyId};
 use super::upkeep::Upkeep;
 use crate::placement::hashing::slot_of;
 
-/// The longest wait that a refusal without the owner suggests, because the owner may allow the request once it answers.
+/// The longest wait that a refusal without the owner suggests, because the owner may allow the request once it
+/// responds.
 const RETRY_WITHOUT_OWNER: Duration = Duration::from_secs(1);
 
 /// A rate limit for each key, which holds across all replicas. Create it with
 /// [`Services::rate_limiter`](crate::Services::rate_limiter).
 ///
-/// Clones share the limiter, and can be used on any thread. When the last clone is dropped, this replica passes its keys
-/// to the other replicas.
+/// Clones share the limiter, and can be used on any thread. When the last clone is dropped, this replica passes its
+/// keys to the other replicas.
 #[derive(Clone)]
 #[doc(alias = "throttle", alias = "GCRA", alias = "token bucket")]
 pub struct RateLimiter(pub(super) Arc<Running>);
@@ -132,7 +133,7 @@ impl RateLimiter {
     /// Returns whether the request may be sent to the owner, and probes the owner if necessary.
     ///
     /// A late owner would count a request that this replica refuses after the timeout. Before it gets such a request,
-    /// it must therefore answer a check without a cost in time.
+    /// it must therefore respond to a check without a cost in time.
     async fn is_safe_to_ask(&self, owner: &Peer, check: Check, began: Nanos) -> bool {
         if !self.expects_refusal_alone(check) {
             return true;
@@ -194,7 +195,7 @@ impl RateLimiter {
         shard.debts.raise(Debt { key: check.key, amount, was_refused: false }, began, rules.capacity);
     }
 
-    /// Sends a check to `owner`, and follows one redirection. Returns `None` if no answer arrives in time.
+    /// Sends a check to `owner`, and follows one redirection. Returns `None` if no response arrives in time.
     pub(super) async fn send_check(
         &self,
         owner: &Peer,
@@ -209,7 +210,7 @@ impl RateLimiter {
 
         match ask_until(owner, &check, deadline.into()).await.ok()? {
             Checked::Elsewhere(name) => Box::pin(self.redirect(name, check, deadline)).await,
-            answer => Some(answer),
+            response => Some(response),
         }
     }
 
@@ -220,7 +221,7 @@ impl RateLimiter {
         let node = self.0.upkeep.node()?;
         let id = node.view().get(&name)?.id.clone();
         if id == node.view().local().id {
-            return Some(state.answer(check));
+            return Some(state.respond(check));
         }
 
         let time_left = deadline.checked_duration_since(now())?;

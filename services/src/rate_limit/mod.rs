@@ -10,7 +10,7 @@
 //! The limiter uses the generic cell rate algorithm (GCRA). Each key has one owner among the eligible
 //! replicas. A check costs one round trip to the key's owner, unless the key is local. The links to the
 //! owners stay open, at the cost of one small request to each owner every 20 seconds. A late owner gets up to
-//! ten such requests per second from each replica, until it answers in time. The replicas' clocks do not
+//! ten such requests per second from each replica, until it responds in time. The replicas' clocks do not
 //! matter.
 //!
 //! A flood of refused requests causes almost no traffic, because each replica remembers a refusal until its
@@ -45,7 +45,7 @@
 //!
 //! A key regains `q` requests in `w` seconds. It has `r` requests left, and regains the next one within `t`
 //! seconds. In a refusal, `t` equals `Retry-After`. Nested limiters each add their own values. While a key's
-//! owner does not answer, `r` and `t` are only estimates.
+//! owner does not respond, `r` and `t` are only estimates.
 //!
 //! If a script on another origin reads `Retry-After` or `RateLimit`, list them as exposed headers in your
 //! CORS settings.

@@ -1,7 +1,8 @@
 //! One replica's record of the keys of one slot.
 //!
 //! A key's *debt* is its usage, as the time that it takes to repay. The slot's owner normally decides. While the owner
-//! is late, each of the `hosts` replicas decides from its *share* of the limit, and records what it allows as *charges*.
+//! is late, each of the `hosts` replicas decides from its *share* of the limit, and records what it allows as
+//! *charges*.
 
 use super::gcra::{Decision, Limit, MAX_DEBT, Nanos};
 use super::messages::SlotTransfer;
@@ -16,7 +17,7 @@ pub(super) struct Rules {
     pub(super) fallback: Fallback,
 }
 
-/// The limit that a replica applies to a key whose owner does not answer.
+/// The limit that a replica applies to a key whose owner does not respond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fallback {
     /// The replica's share of the burst and of the rate.
@@ -164,8 +165,8 @@ impl Shard {
     fn charges_to_merge(&self, rules: Rules, now: Nanos) -> (Vec<Debt>, Vec<Debt>) {
         let unscale = |debt: Debt| Debt { amount: debt.amount / self.charge_scale, ..debt };
         let charges = self.charges.debts(now).map(unscale).collect();
-        // `merge` adds charges, but takes the maximum of debts. A sum can count a request twice after a late answer or
-        // a repeated transfer. The fallbacks with a whole burst must avoid refusals, so their charges are passed as
+        // `merge` adds charges, but takes the maximum of debts. A sum can count a request twice after a late response
+        // or a repeated transfer. The fallbacks with a whole burst must avoid refusals, so their charges are passed as
         // debts.
         if rules.fallback.has_whole_burst() { (charges, Vec::new()) } else { (Vec::new(), charges) }
     }

@@ -1,7 +1,7 @@
-//! The state of one rate limiter on one node, and its answers to peers.
+//! The state of one rate limiter on one node, and its responses to peers.
 //!
 //! Keys are hashed to *slots*, and each slot has one replica as its *owner*. A key's *debt* is its usage. If the owner
-//! is *late* with its answers, this replica decides alone, and records what it allows as *charges* for the owner.
+//! is *late* with its responses, this replica decides alone, and records what it allows as *charges* for the owner.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -52,14 +52,14 @@ pub(super) struct State {
     pub(super) has_transfers: Notify,
     /// Wakes the upkeep task, which drops repaid keys and updates the metrics.
     pub(super) needs_sweep: Notify,
-    /// Wakes the upkeep task, which tests whether the late owners answer in time again.
+    /// Wakes the upkeep task, which tests whether the late owners respond in time again.
     pub(super) needs_probe: Notify,
     /// Set while the limiter is stopping or its node is leaving. Debts that it accepted then could be lost.
     pub(super) is_closing: AtomicBool,
     shards: Box<[Mutex<Shard>]>,
     /// The slots whose shards may have keys. The upkeep task visits no other shard.
     used: SlotSet,
-    /// The slots for which this replica has decided alone, until their owners answer a probe in time.
+    /// The slots for which this replica has decided alone, until their owners respond to a probe in time.
     late: SlotSet,
     started: Instant,
 }
@@ -154,7 +154,7 @@ impl State {
     }
 
     /// Decides a peer's check, or names the slot's owner. A check is redirected at most once.
-    pub(super) fn answer(&self, check: Check) -> Checked {
+    pub(super) fn respond(&self, check: Check) -> Checked {
         if let Some(owner) = self.owners().of(check.slot)
             && !check.is_redirected
         {

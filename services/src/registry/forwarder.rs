@@ -55,7 +55,7 @@ impl<M: PeerMessage<Result: Send>> Forward<M> for NameTarget<M> {
 
     /// Chooses an actor, and returns the future that queues the message for it. Without an actor, the message is
     /// dropped, and a sender that waits for the result gets `MailboxError::Closed`.
-    fn forward(&mut self, Forwarded { msg, reply, sent_at }: Forwarded<M>) -> Option<Waiting> {
+    fn forward(&mut self, Forwarded { msg, responder, sent_at }: Forwarded<M>) -> Option<Waiting> {
         let losses = self.losses.clone();
         let service = match Service::find(&self.services, &losses.name, Choice::Any) {
             Ok(service) => service,
@@ -74,7 +74,7 @@ impl<M: PeerMessage<Result: Send>> Forward<M> for NameTarget<M> {
 
         let time_left = self.timeout.saturating_sub(now() - sent_at);
         Some(Box::pin(async move {
-            let queued = queue(&service, &msg, reply, time_left, losses.clone());
+            let queued = queue(&service, &msg, responder, time_left, losses.clone());
             match AssertUnwindSafe(queued).catch_unwind().await {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => losses.log("was not sent", &error),
@@ -106,20 +106,20 @@ impl<M> NameTarget<M> {
     }
 }
 
-/// Queues a message, as a request if the sender waits for a `reply`. If the queue is full, further messages wait, as
-/// they would for a slow actor.
+/// Queues a message, as a request if the sender waits for a `responder`. If the queue is full, further messages wait,
+/// as they would for a slow actor.
 async fn queue<M: PeerMessage<Result: Send>>(
     service: &Service<M>,
     msg: &M,
-    reply: Option<oneshot::Sender<M::Result>>,
+    responder: Option<oneshot::Sender<M::Result>>,
     timeout: Duration,
     losses: Arc<LossLog>,
 ) -> Result<(), SendError> {
-    if let Some(reply) = reply {
+    if let Some(responder) = responder {
         let response = service.ask_wait(msg, timeout).await?;
         let outcome = async move {
             let result = response.await?;
-            let _ = reply.send(result);
+            let _ = responder.send(result);
             Ok(())
         };
         spawn_and_log_failure(outcome, losses);

@@ -20,8 +20,8 @@ use crate::singleton::standby;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long the sender of a command waits for a reply. It exceeds the owner's own timeout.
-const REPLY_TIMEOUT: Duration = COMMAND_TIMEOUT.saturating_add(Duration::from_secs(1));
+/// How long the sender of a command waits for a response. It exceeds the owner's own timeout.
+const RESPONSE_TIMEOUT: Duration = COMMAND_TIMEOUT.saturating_add(Duration::from_secs(1));
 
 /// The reason why a job was not run, paused or resumed.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
@@ -137,7 +137,7 @@ impl Services {
             let result = ask_owner(&node, possible_owners, job, command).await;
             let error = match (result, old_replica) {
                 (Ok(status), _) => return Ok(status),
-                // The old replica may be the owner, but cannot reply.
+                // The old replica may be the owner, but cannot respond.
                 (Err(JobCommandError::NoOwner), Some(name)) => JobCommandError::OldReplica(name),
                 (Err(error), _) => error,
             };
@@ -213,19 +213,19 @@ async fn ask_owner(
 ) -> Result<JobStatus, JobCommandError> {
     let message = &JobCommand { job: job.to_owned(), command: Json(command) };
     let ask = |id: NodeId| async move {
-        let reply = match peer_or_loopback(node, &id) {
-            Some(peer) => peer.ask(message, REPLY_TIMEOUT).await.map(Json::into_inner),
+        let response = match peer_or_loopback(node, &id) {
+            Some(peer) => peer.ask(message, RESPONSE_TIMEOUT).await.map(Json::into_inner),
             None => Ok(Reply::NotOwner),
         };
-        (id, reply)
+        (id, response)
     };
-    let mut replies: FuturesUnordered<_> = replicas.into_iter().map(ask).collect();
+    let mut responses: FuturesUnordered<_> = replicas.into_iter().map(ask).collect();
 
-    // The owner's reply ends the loop. The other replies only decide the error if no owner replies.
+    // The owner's response ends the loop. The other responses only decide the error if no owner responds.
     let mut is_scheduled = false;
     let mut unresponsive_replica = None;
-    while let Some((id, reply)) = replies.next().await {
-        match reply {
+    while let Some((id, response)) = responses.next().await {
+        match response {
             Ok(Reply::Done(status)) => return Ok(status),
             Ok(Reply::Running) => return Err(JobCommandError::Running),
             Ok(Reply::Unconfirmed(reason)) => return Err(JobCommandError::Unconfirmed(reason)),

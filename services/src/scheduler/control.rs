@@ -2,7 +2,7 @@
 //! commands to them.
 //!
 //! A command arrives on the node's thread. If this replica owns the job, the command is queued for the job's thread,
-//! which executes it and replies.
+//! which executes it and responds.
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
@@ -66,7 +66,7 @@ impl PeerMessage for JobCommand {
 /// A command on its way to the job's thread.
 pub(super) struct QueuedCommand {
     pub(super) command: Command,
-    pub(super) reply: oneshot::Sender<Reply>,
+    pub(super) responder: oneshot::Sender<Reply>,
 }
 
 /// The part of a job that other threads use.
@@ -133,22 +133,22 @@ impl JobControl {
         lock(&self.queue).clone().filter(|queue| !queue.is_closed())
     }
 
-    /// Passes a command to the job's thread, and waits for its reply.
+    /// Passes a command to the job's thread, and waits for its response.
     async fn execute(&self, command: Command) -> Reply {
         let Some(queue) = self.queue_if_owner() else { return Reply::NotOwner };
-        let (reply, mut response) = oneshot::channel();
-        if queue.try_send(QueuedCommand { command, reply }).is_err() {
+        let (responder, mut response) = oneshot::channel();
+        if queue.try_send(QueuedCommand { command, responder }).is_err() {
             // The queue is full, or has just been closed.
             return Reply::TimedOut;
         }
 
         match timeout(COMMAND_TIMEOUT, &mut response).await {
-            Ok(Ok(reply)) => reply,
+            Ok(Ok(response)) => response,
             // The job's thread has dropped the command, for example because it lost the job. The sender tries again.
             Ok(Err(_dropped)) => Reply::NotOwner,
             Err(_elapsed) => {
-                // A manual run starts only if its reply was accepted, so no run starts after the channel is closed.
-                // A reply that has arrived just before that still counts.
+                // A manual run starts only if its response was accepted, so no run starts after the channel is closed.
+                // A response that has arrived just before that still counts.
                 response.close();
                 response.try_recv().unwrap_or(Reply::TimedOut)
             }
@@ -209,8 +209,8 @@ fn serve(registry: Weak<Registry>, node: &Cluster) {
     let handle_command = async move |JobCommand { job, command }| {
         let control = registry.upgrade().and_then(|registry| JobControls::of(&registry).get(&job));
         let Some(control) = control else { return Json(Reply::NotScheduled) };
-        let reply = control.execute(command.into_inner()).await;
-        Json(reply)
+        let response = control.execute(command.into_inner()).await;
+        Json(response)
     };
 
     // Spawning and serving fail only if the node has stopped.

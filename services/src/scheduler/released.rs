@@ -1,4 +1,4 @@
-//! Samples of the commands, replies and records that the replicas of a scheduled job exchange. A test uses them to
+//! Samples of the commands, responses and records that the replicas of a scheduled job exchange. A test uses them to
 //! check that these formats stay compatible with each release.
 
 use actix_memberlist::{Json, MessageType, PeerMessage};

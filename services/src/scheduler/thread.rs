@@ -39,10 +39,10 @@ pub(super) async fn call_on<T: Send + 'static>(
 ) -> Result<T, Stopped> {
     let Some(arbiter) = arbiter else { return Ok(start()) };
 
-    let (reply, response) = oneshot::channel();
+    let (responder, response) = oneshot::channel();
     arbiter.spawn_fn(move || {
         let result = start();
-        let _ = reply.send(result);
+        let _ = responder.send(result);
     });
     response.await.map_err(|_| Stopped)
 }

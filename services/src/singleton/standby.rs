@@ -118,11 +118,11 @@ impl Services {
         hooks: ActorHooks,
         delay: Duration,
     ) -> ClaimResult {
-        let (reply, mut response) = oneshot::channel();
+        let (responder, mut response) = oneshot::channel();
         let (probe_sender, mut probes) = mpsc::channel(1);
         let caller = Caller { probes: probe_sender };
         let standby = Standby { caller, hooks, key, services: self.clone() };
-        standby.spawn(delay, reply)?;
+        standby.spawn(delay, responder)?;
 
         loop {
             tokio::select! {
@@ -160,8 +160,8 @@ struct Standby {
 }
 
 impl Standby {
-    /// Starts waiting after `delay`, and sends the claim to `reply`. The wait ends early if `reply` is closed.
-    fn spawn(self, delay: Duration, mut reply: oneshot::Sender<ClaimResult>) -> Result<(), Stopped> {
+    /// Starts waiting after `delay`, and sends the claim to `responder`. The wait ends early if `responder` is closed.
+    fn spawn(self, delay: Duration, mut responder: oneshot::Sender<ClaimResult>) -> Result<(), Stopped> {
         let node = self.services.registry.node.upgrade().ok_or(Stopped)?;
         node.spawn(async move {
             let delayed_claim = async {
@@ -172,12 +172,12 @@ impl Standby {
             };
             let claim = tokio::select! {
                 biased;
-                () = reply.closed() => return,
+                () = responder.closed() => return,
                 claim = delayed_claim => claim,
             };
 
             // If the caller has given up, the claim is dropped here, which ends it.
-            let _ = reply.send(claim);
+            let _ = responder.send(claim);
         })?;
         Ok(())
     }

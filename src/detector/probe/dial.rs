@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 use smallvec::smallvec;
 
 use super::round::{ProbePhase, ProbeRound};
-use super::{Action, Actions, Detector, ExpectedAnswer, ProbeDropReason, ProbeKind, StreamPingOutcome};
+use super::{Action, Actions, Detector, ExpectedResponse, ProbeDropReason, ProbeKind, StreamPingOutcome};
 use crate::membership::{MemberState, NodeId, View};
 
 /// The result of a ping over a stream.
@@ -40,7 +40,7 @@ pub enum DialOutcome {
     Answered,
     /// The connection attempt was answered with a TCP reset.
     Refused,
-    /// A router or a firewall answered the connection attempt with an ICMP error.
+    /// A router or a firewall responded to the connection attempt with an ICMP error.
     HostUnreachable,
     /// The connection was accepted, and then closed without a response.
     Closed,
@@ -153,9 +153,9 @@ impl Detector {
         }
 
         match expected {
-            ExpectedAnswer::Direct(kind) => Ok(self.on_round_dial_ended(kind, outcome, finding, now)),
-            ExpectedAnswer::Relay => self.on_relay_dial_ended(seq, finding, view),
-            ExpectedAnswer::Check => {
+            ExpectedResponse::Direct(kind) => Ok(self.on_round_dial_ended(kind, outcome, finding, now)),
+            ExpectedResponse::Relay => self.on_relay_dial_ended(seq, finding, view),
+            ExpectedResponse::Check => {
                 let action = self.on_check_response(seq, finding);
                 Ok(Actions::from_iter(action))
             }
@@ -165,14 +165,16 @@ impl Detector {
     }
 
     /// Returns the member that was dialled with the sequence number `seq`.
-    fn dial_target(&self, seq: u32, expected: ExpectedAnswer) -> Option<&NodeId> {
+    fn dial_target(&self, seq: u32, expected: ExpectedResponse) -> Option<&NodeId> {
         match expected {
-            ExpectedAnswer::Direct(kind) => self.rounds[kind as usize].as_ref().map(|round| &round.target.id),
-            ExpectedAnswer::Relay => self.relays.target(seq),
-            ExpectedAnswer::Check => self.checks.target(seq),
-            ExpectedAnswer::Helper(..) | ExpectedAnswer::Repeat(_) | ExpectedAnswer::ApplicationPing(_) => {
-                None
+            ExpectedResponse::Direct(kind) => {
+                self.rounds[kind as usize].as_ref().map(|round| &round.target.id)
             }
+            ExpectedResponse::Relay => self.relays.target(seq),
+            ExpectedResponse::Check => self.checks.target(seq),
+            ExpectedResponse::Helper(..)
+            | ExpectedResponse::Repeat(_)
+            | ExpectedResponse::ApplicationPing(_) => None,
         }
     }
 

@@ -356,8 +356,8 @@ fn ack_notifies_a_member_that_it_is_suspect_dead_or_left() {
     for (state, told) in [(MemberState::Suspect, true), (MemberState::Dead, true), (MemberState::Left, true)]
     {
         fixture.put(member(1).with_state(state, 6, fixture.now));
-        let answer = fixture.ping(&ping, 1);
-        let Ok(Action::Send { messages, .. }) = answer else { panic!() };
+        let response = fixture.ping(&ping, 1);
+        let Ok(Action::Send { messages, .. }) = response else { panic!() };
         assert_eq!(messages.len() == 2, told, "{state}");
         let from_elsewhere = fixture.ping(&ping, 9);
         assert!(matches!(from_elsewhere, Ok(Action::Send { messages, .. }) if messages.len() == 1));
@@ -441,7 +441,7 @@ fn node_that_left_does_not_probe() {
 fn only_the_addressed_instance_acks_a_ping() {
     let fixture = Fixture::new(2);
     let ping = |target: NodeId| Ping { seq: 5, target, from: id("m1") };
-    let answer = |ping: &Ping, from| {
+    let response = |ping: &Ping, from| {
         fixture.detector.ping(
             ping,
             from,
@@ -451,9 +451,9 @@ fn only_the_addressed_instance_acks_a_ping() {
             fixture.now,
         )
     };
-    assert_eq!(answer(&ping(id("other")), addr(1)), Err(ProbeDropReason::NotForMe));
-    assert_eq!(answer(&ping(NodeId::new("self", 99)), addr(1)), Err(ProbeDropReason::NotForMe));
-    let Ok(Action::Send { to, messages, piggyback, .. }) = answer(&ping(id("self")), addr(1)) else {
+    assert_eq!(response(&ping(id("other")), addr(1)), Err(ProbeDropReason::NotForMe));
+    assert_eq!(response(&ping(NodeId::new("self", 99)), addr(1)), Err(ProbeDropReason::NotForMe));
+    let Ok(Action::Send { to, messages, piggyback, .. }) = response(&ping(id("self")), addr(1)) else {
         panic!()
     };
     assert_eq!((to, piggyback), (addr(1), Piggyback::Yes));
@@ -494,7 +494,7 @@ fn view_digest_differs_once_two_acks_in_a_row_differ() {
 fn unknown_sender_gets_a_bare_ack_at_its_source_address() {
     let fixture = Fixture::new(2);
     let ping = Ping { seq: 5, target: id("self"), from: id("stranger") };
-    let answer = fixture.detector.ping(
+    let response = fixture.detector.ping(
         &ping,
         addr(77),
         Piggyback::Yes,
@@ -502,7 +502,7 @@ fn unknown_sender_gets_a_bare_ack_at_its_source_address() {
         &fixture.view,
         fixture.now,
     );
-    let Ok(Action::Send { to, messages, piggyback, .. }) = answer else { panic!() };
+    let Ok(Action::Send { to, messages, piggyback, .. }) = response else { panic!() };
     assert_eq!((to, piggyback), (addr(77), Piggyback::No));
     assert_eq!(messages[0], Message::Ack(Ack::empty(5)));
 }
@@ -512,8 +512,8 @@ fn indirect_ping_of_a_non_member_is_refused() {
     let mut fixture = Fixture::new(2);
     for (target, at) in [("nobody", 2), ("m2", 99)] {
         let request = IndirectPing { seq: 1, target: id(target), addr: addr(at), from: id("m1") };
-        let answer = fixture.indirect_ping(&request, 1);
-        assert_eq!(answer, Err(ProbeDropReason::UnknownTarget));
+        let response = fixture.indirect_ping(&request, 1);
+        assert_eq!(response, Err(ProbeDropReason::UnknownTarget));
     }
 }
 
@@ -537,15 +537,15 @@ fn indirect_ping_from_unknown_sender_is_nacked_immediately() {
     let sent = fixture.indirect_ping(&request("m1"), 1);
     assert!(matches!(sent, Ok(Action::Send { to, piggyback: Piggyback::Yes, .. }) if to == addr(2)));
     let oneself = IndirectPing { seq: 1, target: id("self"), addr: addr(0), from: id("m1") };
-    let answer = fixture.indirect_ping(&oneself, 1);
-    assert_eq!(answer, Err(ProbeDropReason::UnknownTarget));
+    let response = fixture.indirect_ping(&oneself, 1);
+    assert_eq!(response, Err(ProbeDropReason::UnknownTarget));
 }
 
 #[test]
 fn ack_is_bare_once_the_datagram_has_had_its_updates() {
     let fixture = Fixture::new(2);
     let ping = Ping { seq: 5, target: id("self"), from: id("m1") };
-    let answer = fixture.detector.ping(
+    let response = fixture.detector.ping(
         &ping,
         addr(1),
         Piggyback::No,
@@ -553,7 +553,7 @@ fn ack_is_bare_once_the_datagram_has_had_its_updates() {
         &fixture.view,
         fixture.now,
     );
-    let Ok(Action::Send { messages, piggyback, .. }) = answer else { panic!() };
+    let Ok(Action::Send { messages, piggyback, .. }) = response else { panic!() };
     assert_eq!(piggyback, Piggyback::No);
     assert_eq!(messages[..], [Message::Ack(Ack::empty(5))]);
 }

@@ -20,7 +20,7 @@ const MAX_CLOSES: usize = 64;
 /// How long a close counts as evidence, in probe intervals.
 const CLOSE_LIFETIME: u32 = 3;
 
-/// A connection that a member has closed unexpectedly, without answering a probe since.
+/// A connection that a member has closed unexpectedly, without responding to a probe since.
 #[derive(Debug)]
 pub(super) struct Close {
     id: NodeId,
@@ -88,7 +88,7 @@ impl Closes {
         None
     }
 
-    /// Forgets a close if the member has answered a ping that was `sent` after it.
+    /// Forgets a close if the member has responded to a ping that was `sent` after it.
     pub(super) fn on_ack(&mut self, id: &NodeId, sent: Instant) {
         let Self(closes) = self;
         closes.retain(|close| close.id != *id || close.at > sent);

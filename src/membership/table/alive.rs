@@ -43,7 +43,7 @@ impl Members {
         let is_tombstoned = self.tombstones.covers(&alive.id, alive.incarnation);
         match self.members.get(alive.id.name()) {
             Some(record) if !is_restored => self.update_member(record, alive, is_tombstoned, now),
-            _ if is_tombstoned => self.answer_tombstoned(&alive, now),
+            _ if is_tombstoned => self.respond_to_tombstoned(&alive, now),
             _ => self.add_member(alive.into_owned(), now),
         }
     }
@@ -73,7 +73,7 @@ impl Members {
         // A tombstone matters only for another instance. For the same instance, the record shows below
         // whether the message is outdated.
         if !is_same_instance && is_tombstoned {
-            return self.answer_tombstoned(&alive, now);
+            return self.respond_to_tombstoned(&alive, now);
         }
 
         let incarnation_step = alive.incarnation.saturating_sub(record.incarnation);
@@ -87,7 +87,7 @@ impl Members {
         let replaces_gone_instance = !is_same_instance && record.state.is_gone();
         let is_newer = has_higher_incarnation || has_restarted_elsewhere || replaces_gone_instance;
         if !is_newer {
-            return self.answer_outdated(record, &alive, now);
+            return self.respond_to_outdated(record, &alive, now);
         }
 
         // Flap damping applies only to the same instance at the same address, because a restart or move may
@@ -272,28 +272,28 @@ impl Members {
 
     /// Handles an alive message that is no newer than the member's record.
     ///
-    /// This node replies with the record's state, so that the member can refute it. The reply is sent only if
+    /// This node responds with the record's state, so that the member can refute it. The response is sent only if
     /// both conditions hold:
     ///
     /// - The record is not in the alive state, or it describes a different instance.
     /// - The address in the message matches the address in the record.
-    fn answer_outdated(&self, record: &Arc<Member>, alive: &Alive, now: Instant) -> RuleResult {
+    fn respond_to_outdated(&self, record: &Arc<Member>, alive: &Alive, now: Instant) -> RuleResult {
         let name = record.id.shared_name();
         let is_same_instance = record.id == alive.id;
         let is_duplicate = is_same_instance && record.state == MemberState::Alive;
-        let needs_reply = !is_duplicate && record.addr == canonical(alive.addr);
-        if !needs_reply || !self.answers.allows(name, now) {
+        let needs_response = !is_duplicate && record.addr == canonical(alive.addr);
+        if !needs_response || !self.responses.allows(name, now) {
             return Err(UpdateDropReason::Stale);
         }
 
         let last_reminder = self.suspicions.get(name).and_then(|running| running.reminded);
-        let reply = match record.state {
+        let response = match record.state {
             MemberState::Alive => Message::Alive(Alive::of(record)),
             // The suspicion concerns the previous instance. Send that instance's alive message instead, so
             // that the new instance overrides it with a higher incarnation.
             MemberState::Suspect if !is_same_instance => Message::Alive(Alive::of(record)),
             // This node has only asked the suspect for its incarnation, and this message is the response.
-            // Replying with the suspicion would turn that question into an accusation.
+            // Responding with the suspicion would turn that question into an accusation.
             MemberState::Suspect if last_reminder == Some(Reminder::Question) => {
                 return Err(UpdateDropReason::Stale);
             }
@@ -303,7 +303,7 @@ impl Members {
             }
         };
 
-        let mut decision = Decision::send_to(record.addr, alive.id.run(), reply);
+        let mut decision = Decision::send_to(record.addr, alive.id.run(), response);
         decision.rate_limited = Some(RateLimited::Answer(name.clone()));
         Ok(decision)
     }
@@ -312,18 +312,18 @@ impl Members {
     /// removed from the table.
     ///
     /// The instance may still be running. For example, a partition may have outlasted its record. This node
-    /// therefore replies with a dead message, which prompts the instance to rejoin with a higher incarnation.
-    /// No reply is sent if an alive or suspect member uses the name.
-    fn answer_tombstoned(&self, alive: &Alive, now: Instant) -> RuleResult {
+    /// therefore responds with a dead message, which prompts the instance to rejoin with a higher incarnation.
+    /// No response is sent if an alive or suspect member uses the name.
+    fn respond_to_tombstoned(&self, alive: &Alive, now: Instant) -> RuleResult {
         let name = alive.id.shared_name();
         let is_name_taken = self.members.get(name).is_some_and(|record| record.state.is_present());
-        if is_name_taken || !self.answers.allows(name, now) {
+        if is_name_taken || !self.responses.allows(name, now) {
             return Err(UpdateDropReason::Tombstone);
         }
 
         let last_incarnation = self.tombstones.last(&alive.id).unwrap_or(alive.incarnation);
-        let reply = Message::Dead(self.death_notice(&alive.id, last_incarnation));
-        let mut decision = Decision::send_to(canonical(alive.addr), alive.id.run(), reply);
+        let response = Message::Dead(self.death_notice(&alive.id, last_incarnation));
+        let mut decision = Decision::send_to(canonical(alive.addr), alive.id.run(), response);
         decision.rate_limited = Some(RateLimited::Answer(name.clone()));
         Ok(decision)
     }

@@ -171,7 +171,7 @@ impl Members {
 
         match decision.rate_limited.take() {
             Some(RateLimited::Conflict(name)) => self.conflict_reports.note(name, now),
-            Some(RateLimited::Answer(name)) => self.answers.note(name, now),
+            Some(RateLimited::Answer(name)) => self.responses.note(name, now),
             None => {}
         }
         if let Some((claim, lifetime)) = decision.claim.take() {

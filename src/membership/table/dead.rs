@@ -43,7 +43,7 @@ impl Members {
 
         let record = self.accused_record(&message.id, message.incarnation)?;
         if record.id == self.local.id {
-            let refutation = self.refute_and_reply(&message.from, message.incarnation, now, rng)?;
+            let refutation = self.refute_and_respond(&message.from, message.incarnation, now, rng)?;
             return Ok(Decision { death_refuted: true, ..refutation });
         }
 

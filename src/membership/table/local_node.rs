@@ -63,7 +63,7 @@ impl Members {
     ///
     /// After a partition, this node still considers the members on the other side dead. Gossip alone would
     /// therefore not reach an accuser on that side.
-    pub(super) fn refute_and_reply(
+    pub(super) fn refute_and_respond(
         &self,
         accuser_name: &Name,
         accused_incarnation: u32,
@@ -71,7 +71,7 @@ impl Members {
         rng: &mut impl Rng,
     ) -> RuleResult {
         let mut decision = self.refute(accused_incarnation, rng)?;
-        if let Some(accuser) = self.accuser_to_answer(accuser_name, now)
+        if let Some(accuser) = self.accuser_to_respond_to(accuser_name, now)
             && let Some((_, refutation)) = &decision.broadcast
         {
             decision.send = Some((accuser.addr, accuser.id.run(), refutation.clone()));
@@ -94,7 +94,7 @@ impl Members {
     /// Resends this node's last refutation to an accuser that missed it. Otherwise, the accuser's suspicion
     /// would time out, and the accuser would declare this node dead.
     pub(super) fn repeat_refutation(&self, accuser_name: &Name, now: Instant) -> RuleResult {
-        let accuser = self.accuser_to_answer(accuser_name, now).ok_or(UpdateDropReason::Stale)?;
+        let accuser = self.accuser_to_respond_to(accuser_name, now).ok_or(UpdateDropReason::Stale)?;
         let refutation = Message::Alive(Alive::of(&self.local));
         let mut decision = Decision::send_to(accuser.addr, accuser.id.run(), refutation);
         decision.rate_limited = Some(RateLimited::Answer(accuser.id.shared_name().clone()));
@@ -102,10 +102,10 @@ impl Members {
     }
 
     /// Returns the record of the accuser `name`, if it is a known peer and the rate limit allows a response.
-    fn accuser_to_answer(&self, name: &Name, now: Instant) -> Option<&Arc<Member>> {
+    fn accuser_to_respond_to(&self, name: &Name, now: Instant) -> Option<&Arc<Member>> {
         let accuser = self.members.get(name)?;
-        let may_answer = accuser.id != self.local.id && self.answers.allows(name, now);
-        may_answer.then_some(accuser)
+        let may_respond = accuser.id != self.local.id && self.responses.allows(name, now);
+        may_respond.then_some(accuser)
     }
 
     /// Rebroadcasts this node's alive message. Called when a peer reports a previous instance of this node as
@@ -113,7 +113,7 @@ impl Members {
     /// dropped like any other message about a different instance.
     pub(super) fn repeat_alive(&self, now: Instant) -> RuleResult {
         let name = self.local.id.shared_name();
-        if !self.answers.allows(name, now) {
+        if !self.responses.allows(name, now) {
             return Err(UpdateDropReason::OtherRun);
         }
         let rate_limited = Some(RateLimited::Answer(name.clone()));

@@ -33,7 +33,7 @@ impl Members {
         }
         let record = self.accused_record(&message.id, message.incarnation)?;
         if record.id == self.local.id {
-            return self.refute_and_reply(&message.from, message.incarnation, now, rng);
+            return self.refute_and_respond(&message.from, message.incarnation, now, rng);
         }
 
         // A dead or flapping member receives few packets, so its failed probes are usually its own fault.

@@ -56,20 +56,20 @@ pub(super) struct RunningSuspicion {
     renewed: bool,
     /// Time until which this node waits for the suspect to respond to the final reminders. Those reminders
     /// are sent just before the suspicion times out. `None` until they have started.
-    answer_due: Option<Instant>,
+    response_due: Option<Instant>,
     /// The last reminder that this node sent to the suspected member.
     pub(super) reminded: Option<Reminder>,
 }
 
 impl RunningSuspicion {
     pub(super) fn new(suspicion: Suspicion, accusation: Accusation) -> Self {
-        Self { suspicion, accusation, renewed: false, answer_due: None, reminded: None }
+        Self { suspicion, accusation, renewed: false, response_due: None, reminded: None }
     }
 
     /// Returns the time at which the suspect is declared dead unless it refutes.
     fn deadline(&self) -> Instant {
         let deadline = self.suspicion.deadline();
-        self.answer_due.map_or(deadline, |due| due.max(deadline))
+        self.response_due.map_or(deadline, |due| due.max(deadline))
     }
 
     /// Returns the accusation, including all confirmations so far. If enough members have found the host
@@ -81,7 +81,7 @@ impl RunningSuspicion {
     }
 
     fn have_final_reminders_started(&self) -> bool {
-        self.answer_due.is_some()
+        self.response_due.is_some()
     }
 
     fn is_accuser(&self, name: &Name) -> bool {
@@ -130,7 +130,7 @@ impl RunningSuspicion {
 
     /// Makes the reminders start over, because the suspect may not have received the earlier ones.
     fn reset_reminders(&mut self) {
-        self.answer_due = None;
+        self.response_due = None;
         self.reminded = None;
     }
 
@@ -301,7 +301,7 @@ impl Suspicions {
 
         if are_starting {
             // This leaves time for both final reminders, which are a quarter of the nack delay apart.
-            running.answer_due = Some(now + self.config.nack_delay() / 2);
+            running.response_due = Some(now + self.config.nack_delay() / 2);
             self.deadlines.set(name.clone(), running.deadline());
         }
         are_starting

@@ -1082,10 +1082,10 @@ fn refutation_is_accepted_by_nodes_that_missed_the_accusation() {
         UpdateDropReason::IncarnationStep
     );
     accused.suspect("self", SELF_RUN, highest, "a").unwrap();
-    let answer = accused.table.local().incarnation;
-    assert!(answer > highest && answer <= MAX_FIRST_INCARNATION, "{answer}");
-    other.alive(alive("x", RUN, answer, 2)).unwrap();
-    assert_eq!(other.state("x"), Some((A, answer)));
+    let response = accused.table.local().incarnation;
+    assert!(response > highest && response <= MAX_FIRST_INCARNATION, "{response}");
+    other.alive(alive("x", RUN, response, 2)).unwrap();
+    assert_eq!(other.state("x"), Some((A, response)));
 }
 
 #[test]

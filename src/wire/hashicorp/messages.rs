@@ -38,7 +38,7 @@ pub mod kind {
     pub const COMPRESS: u8 = 9;
     /// An encrypted message. Sent only on streams.
     pub const ENCRYPT: u8 = 10;
-    /// A nack: the target of an indirect ping has not answered yet.
+    /// A nack: the target of an indirect ping has not responded yet.
     pub const NACK: u8 = 11;
     /// A checksum followed by a message.
     pub const HAS_CRC: u8 = 12;
@@ -104,7 +104,7 @@ pub enum RawMessage<'a> {
         target: Option<&'a [u8]>,
         /// The target's port.
         port: u16,
-        /// Whether the sender wants a nack if the target does not answer.
+        /// Whether the sender wants a nack if the target does not respond.
         nack: bool,
         /// The sender.
         source: PingSource<'a>,
@@ -117,7 +117,7 @@ pub enum RawMessage<'a> {
         #[serde(serialize_with = "serialize_optional")]
         payload: Option<&'a [u8]>,
     },
-    /// A report that the target of an indirect ping has not answered yet. The member that was asked to ping
+    /// A report that the target of an indirect ping has not responded yet. The member that was asked to ping
     /// the target sends this report.
     Nack {
         /// The sequence number of the indirect ping.

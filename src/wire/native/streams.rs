@@ -4,8 +4,8 @@
 //! Each private `Wire..` type defines the layout of one public type, where its fields are documented. The
 //! order of fields and variants is part of the wire format.
 //!
-//! In the names of functions, an *order* is a key rotation command, and a *standing* is the status that answers
-//! it. A *reply* is the start of a push/pull message: either a header or a refusal.
+//! In the names of functions, an *order* is a key rotation command, and a *standing* is the status that responds to
+//! it. A *response* is the start of a push/pull message: either a header or a refusal.
 
 use bincode::{BorrowDecode, Encode};
 use zeroize::Zeroizing;
@@ -311,17 +311,17 @@ pub(in crate::wire) enum SyncStep {
 }
 
 /// Encodes a push/pull header or a refusal, and appends it to `out`.
-pub fn encode_reply(reply: &Result<StateHeader, Refusal>, out: &mut Vec<u8>) {
-    encode_reply_with_step(reply, None, out);
+pub fn encode_reply(response: &Result<StateHeader, Refusal>, out: &mut Vec<u8>) {
+    encode_response_with_step(response, None, out);
 }
 
 /// Like [`encode_reply`], but with an optional differential sync step.
-pub(in crate::wire) fn encode_reply_with_step(
-    reply: &Result<StateHeader, Refusal>,
+pub(in crate::wire) fn encode_response_with_step(
+    response: &Result<StateHeader, Refusal>,
     step: Option<SyncStep>,
     out: &mut Vec<u8>,
 ) {
-    let wire = match reply {
+    let wire = match response {
         Ok(header) => Ok(WireStateHeader {
             from: WireId::from(&header.from),
             versions: header.versions.to_bytes(),
@@ -351,17 +351,17 @@ fn exchange_type(header: &StateHeader, step: Option<SyncStep>) -> u8 {
 /// # Errors
 /// Returns a [`WireError`] if the input is malformed, or if it is a step of a differential sync.
 pub fn decode_reply(bytes: &[u8]) -> Result<(Result<StateHeader, Refusal>, usize), WireError> {
-    let DecodedReply { reply, step, consumed } = decode_reply_with_step(bytes)?;
+    let DecodedResponse { response, step, consumed } = decode_response_with_step(bytes)?;
     if step.is_some() {
         return Err(WireError::Malformed);
     }
-    Ok((reply, consumed))
+    Ok((response, consumed))
 }
 
 /// The result of decoding the start of a push/pull message.
-pub(in crate::wire) struct DecodedReply {
+pub(in crate::wire) struct DecodedResponse {
     /// The header, or the peer's refusal.
-    pub(in crate::wire) reply: Result<StateHeader, Refusal>,
+    pub(in crate::wire) response: Result<StateHeader, Refusal>,
     /// The step of the differential sync, if there is one.
     pub(in crate::wire) step: Option<SyncStep>,
     /// The number of bytes consumed.
@@ -369,13 +369,13 @@ pub(in crate::wire) struct DecodedReply {
 }
 
 /// Like [`decode_reply`], but also accepts and returns a differential sync step.
-pub(in crate::wire) fn decode_reply_with_step(bytes: &[u8]) -> Result<DecodedReply, WireError> {
+pub(in crate::wire) fn decode_response_with_step(bytes: &[u8]) -> Result<DecodedResponse, WireError> {
     let (wire, consumed) = decode_prefix::<Result<WireStateHeader<'_>, WireRefusal<'_>>>(bytes)?;
     let wire = match wire {
         Ok(header) => header,
         Err((code, reason)) => {
             let refusal = Refusal::from_wire(code, reason);
-            return Ok(DecodedReply { reply: Err(refusal), step: None, consumed });
+            return Ok(DecodedResponse { response: Err(refusal), step: None, consumed });
         }
     };
 
@@ -396,5 +396,5 @@ pub(in crate::wire) fn decode_reply_with_step(bytes: &[u8]) -> Result<DecodedRep
         members: wire.members,
         user_len: wire.user_len,
     };
-    Ok(DecodedReply { reply: Ok(header), step, consumed })
+    Ok(DecodedResponse { response: Ok(header), step, consumed })
 }

@@ -12,9 +12,9 @@ use memberlist_protocol::membership::{Member, MemberState, NodeId};
 use tokio::time::{Instant, sleep};
 
 use super::{RETRY_INTERVAL, Rollout, other_members, send_command};
-use crate::context::actor_messages::{Answer, MemberCommand};
+use crate::context::actor_messages::{MemberCommand, Response};
 use crate::joining::{JoiningContext, absent};
-use crate::messaging::answers::{PendingAnswer, poll_first};
+use crate::messaging::responses::{AwaitedResponse, poll_first};
 use crate::runtime::{Core, logs};
 
 /// Maximum number of peers to query for their lists of dead members. The oldest peers are chosen, because
@@ -25,7 +25,7 @@ const MAX_QUERIED_PEERS: usize = 64;
 const QUICK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A peer's list of the dead members that this node does not know, or the reason why the query failed.
-type DeadMembers = Answer<Vec<Arc<Member>>>;
+type DeadMembers = Response<Vec<Arc<Member>>>;
 
 /// The search for dead members during one cluster-wide change.
 ///
@@ -116,7 +116,7 @@ impl<'a> Search<'a> {
         self.reported.retain(|id, _| peers.iter().any(|peer| peer.id == *id));
         self.unresponsive.clear();
 
-        let mut pending: Vec<PendingAnswer<'_, DeadMembers>> = Vec::with_capacity(peers.len());
+        let mut pending: Vec<AwaitedResponse<'_, DeadMembers>> = Vec::with_capacity(peers.len());
         for peer in peers {
             let peer_id = peer.id.clone();
             let response = send_command(node, peer, MemberCommand::Dead, deadline);

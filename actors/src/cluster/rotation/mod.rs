@@ -19,11 +19,11 @@ use memberlist_protocol::wire::key_rotation::{RotationCommand, RotationStatus};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::context::actor_messages::{Answer, MemberCommand, ToTransport};
+use crate::context::actor_messages::{MemberCommand, Response, ToTransport};
 use crate::joining::JoiningContext;
-use crate::messaging::answers::{PendingAnswer, poll_first};
+use crate::messaging::responses::{AwaitedResponse, poll_first};
 use crate::metrics::DropReason;
-use crate::runtime::{Core, Reply, after};
+use crate::runtime::{Core, ResponseSender, after};
 use crate::security::keyring::Keyring;
 
 pub(crate) mod dead;
@@ -165,7 +165,7 @@ struct Step<'a> {
     /// Whether the step has already waited for gossip about recently joined nodes. The step waits only once.
     has_waited_for_gossip: bool,
     /// The requests that await a response, at most one for each member.
-    pending: Vec<PendingAnswer<'a, Answer<RotationStatus>>>,
+    pending: Vec<AwaitedResponse<'a, Response<RotationStatus>>>,
     /// For each member that has not applied the command, the earliest time at which to retry.
     retry_at: SortedMap<NodeId, Instant>,
 }
@@ -295,7 +295,7 @@ impl<'a> Step<'a> {
         self.pending.iter().any(|(pending_id, _)| pending_id == id)
     }
 
-    fn handle_response(&mut self, members: &[Arc<Member>], id: NodeId, response: Answer<RotationStatus>) {
+    fn handle_response(&mut self, members: &[Arc<Member>], id: NodeId, response: Response<RotationStatus>) {
         match response {
             // The member's status shows that the command has taken effect.
             Ok(status) if status.follows(self.command) => {
@@ -381,7 +381,7 @@ async fn apply_on_member(
     member: Arc<Member>,
     command: RotationCommand,
     deadline: Instant,
-) -> Answer<RotationStatus> {
+) -> Response<RotationStatus> {
     if let RotationCommand::Install(key) = &command {
         // `Tell` only asks for the member's status.
         let status = send_rotation_command(&node, member.clone(), RotationCommand::Tell, deadline).await?;
@@ -405,19 +405,19 @@ async fn send_rotation_command(
     member: Arc<Member>,
     command: RotationCommand,
     deadline: Instant,
-) -> Answer<RotationStatus> {
-    send_command(node, member, |reply| MemberCommand::Rotation(command, reply), deadline).await
+) -> Response<RotationStatus> {
+    send_command(node, member, |responder| MemberCommand::Rotation(command, responder), deadline).await
 }
 
 /// Sends a command to a member through the `Transport` actor, and waits for the response.
 async fn send_command<T>(
     node: &JoiningContext,
     member: Arc<Member>,
-    build_command: impl FnOnce(Reply<Answer<T>>) -> MemberCommand,
+    build_command: impl FnOnce(ResponseSender<Response<T>>) -> MemberCommand,
     deadline: Instant,
-) -> Answer<T> {
-    let (reply, response) = oneshot::channel();
-    let message = ToTransport::Command { member, command: build_command(reply) };
+) -> Response<T> {
+    let (responder, response) = oneshot::channel();
+    let message = ToTransport::Command { member, command: build_command(responder) };
     let is_queued = node.shared.mailboxes.transport.command(message).is_ok();
     if !is_queued {
         node.core.counters.count_drop(DropReason::InboxControl);
@@ -426,7 +426,7 @@ async fn send_command<T>(
 
     match timeout_at(deadline, response).await {
         Ok(Ok(response)) => response,
-        Ok(Err(_reply_dropped)) => Err("this node is overloaded or stopping".into()),
+        Ok(Err(_responder_dropped)) => Err("this node is overloaded or stopping".into()),
         Err(_elapsed) => Err("timed out".into()),
     }
 }

@@ -233,7 +233,7 @@ impl GracefulShutdown {
         begin(&self.cluster);
     }
 
-    /// Returns whether the shutdown has begun. From then on, answer HTTP requests with `Connection: close`, so that
+    /// Returns whether the shutdown has begun. From then on, respond to HTTP requests with `Connection: close`, so that
     /// clients move their keep-alive connections to other replicas before the server stops.
     pub fn has_begun(&self) -> bool {
         has_begun(&self.cluster)
@@ -275,9 +275,9 @@ impl GracefulShutdown {
     /// Runs the server until the shutdown begins, performs all shutdown steps, and stops the node. If the
     /// server exits first, the node leaves immediately. The future requires tokio's timers.
     ///
-    /// For actix-web, use `serve_actix` instead. A server with `HttpServer::shutdown_signal` stops the actix system, and
-    /// with it the singletons and actors on all arbiters. This method defers that stop until the node has left only if it
-    /// gets the result of `HttpServer::run` directly. Otherwise it logs a warning.
+    /// For actix-web, use `serve_actix` instead. A server with `HttpServer::shutdown_signal` stops the actix system,
+    /// and with it the singletons and actors on all arbiters. This method defers that stop until the node has left only
+    /// if it gets the result of `HttpServer::run` directly. Otherwise it logs a warning.
     ///
     /// Any lost state or abandoned requests are logged, and listed in the report.
     ///

@@ -13,7 +13,7 @@ use memberlist_protocol::wire::relay::BroadcastId;
 use crate::context::queued_broadcast::QueuedBroadcast;
 use crate::public_types::NotSent;
 use crate::runtime::inbox::{Item, Named, messages};
-use crate::runtime::{Inbox, Reply};
+use crate::runtime::{Inbox, ResponseSender};
 
 use super::{Addressed, Mailboxes};
 
@@ -48,12 +48,12 @@ messages! {
     /// Reports that a member has missed the listed broadcasts and is requesting them from this node. Sent by
     /// `Transport`.
     "graft" Graft(Box<(Arc<Member>, Vec<BroadcastId>)>),
-    /// Asks the queue to gossip at a faster rate, and to reply once all of this node's broadcasts have been
+    /// Asks the queue to gossip at a faster rate, and to respond once all of this node's broadcasts have been
     /// sent. Sent while the node is leaving the cluster.
-    "flush" Flush(Reply<()>),
-    /// Asks the queue to send the given leave message directly to randomly chosen members, and to reply with
+    "flush" Flush(ResponseSender<()>),
+    /// Asks the queue to send the given leave message directly to randomly chosen members, and to respond with
     /// the number of recipients. Sent by the `Cluster` handle.
-    "farewell" SendLeave(Box<(Bytes, Reply<usize>)>),
+    "farewell" SendLeave(Box<(Bytes, ResponseSender<usize>)>),
 }
 
 /// The relay header that accompanies a relayed broadcast.
@@ -87,7 +87,7 @@ pub(crate) struct BroadcastRequest {
     pub(crate) gossiped: bool,
     pub(crate) when_alone: WhenAlone,
     /// Tells the caller whether the broadcast has spread.
-    pub(crate) reply: Reply<Result<(), NotSent>>,
+    pub(crate) responder: ResponseSender<Result<(), NotSent>>,
     /// A reference-counted token that is held until the broadcast has been sent. A leaving node checks the
     /// token's reference count to find out whether any of its own broadcasts are still unsent.
     pub(crate) unsent_token: Arc<()>,

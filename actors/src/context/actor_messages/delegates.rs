@@ -1,4 +1,4 @@
-//! Messages for the Delegates actor, which passes events, broadcasts and questions on to the application's actors.
+//! Messages for the Delegates actor, which passes events, broadcasts and requests on to the application's actors.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::public_types::message_type::MessageType;
 use crate::public_types::{Admit, Export, MemberEvent, Merge};
 use crate::runtime::closing_handler::ClosingHandler;
 use crate::runtime::inbox::{Item, Named, messages};
-use crate::runtime::{Inbox, NewSubscription, Pump, Reply, SubscriberQueue};
+use crate::runtime::{Inbox, NewSubscription, Pump, ResponseSender, SubscriberQueue};
 
 use super::{Addressed, Mailboxes, RelayHeader};
 
@@ -22,9 +22,9 @@ use super::{Addressed, Mailboxes, RelayHeader};
 pub(crate) enum AdmissionOrigin {
     /// The `NodeState` actor asked whether to admit the new member with this name. `number` identifies its request.
     State { name: Name, number: u64 },
-    /// The request came from a task that handles a push/pull stream. The decision is sent through the reply
+    /// The request came from a task that handles a push/pull stream. The decision is sent through the response
     /// channel.
-    Stream(Reply<Result<(), String>>),
+    Stream(ResponseSender<Result<(), String>>),
 }
 
 /// The treatment of the queued messages of a handler that is removed.
@@ -74,13 +74,13 @@ messages! {
     "user" User { message: UserBroadcast, relay_header: Option<RelayHeader> },
     /// Delivers a broadcast that arrived over a peer link. A link is used if the broadcast is too large for
     /// gossip, or if datagrams do not reach this node.
-    "deliver" Deliver { broadcast: UserBroadcast, reply: Reply<Receipt> },
+    "deliver" Deliver { broadcast: UserBroadcast, responder: ResponseSender<Receipt> },
     /// Asks the application whether to admit a node to the cluster. Sent by `NodeState` and by the tasks that
     /// handle push/pull streams.
-    "admit" Admit { question: Admit, asker: AdmissionOrigin },
+    "admit" Admit { request: Admit, asker: AdmissionOrigin },
     /// Requests the application's shared states, encoded for a peer. Sent by a task that handles a push/pull
     /// stream.
-    "export" Export { joining: bool, reply: Reply<Bytes> },
+    "export" Export { joining: bool, responder: ResponseSender<Bytes> },
     /// Delivers the shared states received from a peer, so that the application can merge them. Sent by a
     /// task that handles a push/pull stream.
     "merge_shared" MergeShared { from: NodeId, joining: bool, shared: Bytes },

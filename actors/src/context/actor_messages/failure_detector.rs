@@ -1,4 +1,4 @@
-//! Messages for the FailureDetector actor, which probes members and reports those that do not answer.
+//! Messages for the FailureDetector actor, which probes members and reports those that do not respond.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,7 +15,7 @@ use memberlist_protocol::wire::message::{IndirectPing, Nack, Suspect};
 use crate::context::datagrams::UntypedDatagram;
 use crate::public_types::AskError;
 use crate::runtime::inbox::{Item, Named, messages};
-use crate::runtime::{Inbox, Reply};
+use crate::runtime::{Inbox, ResponseSender};
 
 use super::{Addressed, Mailboxes};
 
@@ -23,8 +23,8 @@ use super::{Addressed, Mailboxes};
 /// periodic probe rounds.
 pub(crate) enum AfterPing {
     /// Sends the round-trip time to the caller that requested the ping.
-    Report(Reply<Result<Duration, AskError>>),
-    /// Sends this datagram to the node instance that answered the ping.
+    Report(ResponseSender<Result<Duration, AskError>>),
+    /// Sends this datagram to the node instance that responded to the ping.
     Send(UntypedDatagram),
     /// Starts sending broadcasts to this member over a stream if the ping is not answered.
     FallBackToStreams(NodeId),
@@ -32,7 +32,7 @@ pub(crate) enum AfterPing {
     ConfirmBlockedUdp { member: NodeId, remaining: u8 },
     /// Reports that UDP to this member is still blocked if the ping is not answered.
     ReportBlockedUdp(NodeId),
-    /// Does nothing. The ping is a datagram, so an answer prevents or ends a fallback to streams.
+    /// Does nothing. The ping is a datagram, so a response prevents or ends a fallback to streams.
     TestUdp,
 }
 
@@ -66,7 +66,7 @@ messages! {
     "stream_pinged" StreamPinged { seq: u32, outcome: DialOutcome, route: Route },
     /// Reports that the packet stream to a member has ended without a goodbye. Sent by the stream's task.
     "stream_closed" StreamClosed(ClosedStream),
-    /// Requests a ping to check whether `target` answers. Sent by the `Cluster` handle or by any other part
+    /// Requests a ping to check whether `target` responds. Sent by the `Cluster` handle or by any other part
     /// of the node.
     "ask" Ping { target: Box<(NodeId, SocketAddr)>, after_ping: Box<AfterPing> },
     /// Reports that a member has pinged this node over a stream because the member's datagram pings went
@@ -85,7 +85,7 @@ messages! {
     /// `NodeState`.
     "claimant" ProbeClaimant(Arc<Member>),
     /// Requests the probe statistics for all members. Sent by the `Cluster` handle.
-    "stats" Stats { reply: Reply<BTreeMap<NodeId, ProbeStats>> },
+    "stats" Stats { responder: ResponseSender<BTreeMap<NodeId, ProbeStats>> },
     /// Worsens this node's Lifeguard health score, because the node had to refute a suspicion about itself.
     /// Sent by `NodeState`.
     "doubt" LowerHealth,

@@ -1,7 +1,7 @@
 //! The messages that a node's actors exchange.
 //!
 //! There is one submodule per receiving actor, which documents the sender and meaning of each message. Actors
-//! never wait for each other. An answer arrives through a [`Reply`] or as a separate message.
+//! never wait for each other. A response arrives through a [`ResponseSender`] or as a separate message.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +26,9 @@ pub(crate) use self::delegates::{AdmissionOrigin, Backlog, SharedStateRegistrati
 pub(crate) use self::failure_detector::{AfterPing, ClosedStream, ToDetector};
 pub(crate) use self::node_state::{FailedProbe, OwnUpdate, ToState};
 pub(crate) use self::replicator::ToReplicator;
-pub(crate) use self::transport::{Answer, JoinFailure, MemberCommand, OutboundUpload, PushPull, ToTransport};
+pub(crate) use self::transport::{
+    JoinFailure, MemberCommand, OutboundUpload, PushPull, Response, ToTransport,
+};
 
 /// Asserts that the message enums stay small. Each inbox holds hundreds of messages while many nodes join, so
 /// large payloads are boxed. The assertion is compiled only for tests, so that a compiler that lays out the
@@ -65,7 +67,7 @@ impl Mailboxes {
         }
     }
 
-    /// Closes all inboxes. Callers waiting for a reply get an error.
+    /// Closes all inboxes. Callers waiting for a response get an error.
     pub(crate) fn close(&self) {
         self.state.close();
         self.detector.close();

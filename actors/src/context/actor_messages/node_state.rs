@@ -9,7 +9,7 @@ use memberlist_protocol::wire::state::{OwnBytes, Refusal, State};
 
 use crate::public_types::UpdateError;
 use crate::runtime::inbox::{Item, Named, messages};
-use crate::runtime::{Inbox, Reply};
+use crate::runtime::{Inbox, ResponseSender};
 
 use super::{Addressed, Mailboxes, PushPull};
 
@@ -26,7 +26,7 @@ messages! {
     "suspect" Suspect(Box<Suspect>),
     /// Delivers a message that reports a member as dead or as having left. Sent by `Transport`.
     "dead" Dead(Box<Dead>),
-    /// Reports that a member did not answer a probe. Sent by `FailureDetector`.
+    /// Reports that a member did not respond to a probe. Sent by `FailureDetector`.
     "accuse" Accuse(Box<FailedProbe>),
     /// Requests an anti-entropy exchange with the named member.
     ///
@@ -37,8 +37,8 @@ messages! {
     "differs" DigestDiffers(Name),
     /// Requests this node's full membership state in encoded form. Sent by a task that handles a push/pull
     /// stream.
-    "give" OwnState { join: bool, reply: Reply<OwnBytes> },
-    /// Merges the membership state that a peer sent on an outgoing stream, and replies with the peer's ID.
+    "give" OwnState { join: bool, responder: ResponseSender<OwnBytes> },
+    /// Merges the membership state that a peer sent on an outgoing stream, and responds with the peer's ID.
     /// `admitted` is true if the application has admitted the peer. `millis` is the peer's response time in
     /// milliseconds.
     "merge" Merge {
@@ -46,11 +46,11 @@ messages! {
         admitted: bool,
         purpose: PushPull,
         millis: u32,
-        reply: Reply<Result<NodeId, Refusal>>
+        responder: ResponseSender<Result<NodeId, Refusal>>
     },
-    /// Merges the membership state that a peer sent on an incoming stream, and replies with this node's
+    /// Merges the membership state that a peer sent on an incoming stream, and responds with this node's
     /// state. If the peer has yet to confirm its join, the merge is deferred until `MergeJoiner` arrives.
-    "exchange" PushPull { peer: Box<State>, admitted: bool, reply: Reply<Result<OwnBytes, Refusal>> },
+    "exchange" PushPull { peer: Box<State>, admitted: bool, responder: ResponseSender<Result<OwnBytes, Refusal>> },
     /// Merges the membership state of a joining node after that node has confirmed the join. Sent by the task
     /// that serves the incoming stream.
     "welcome" MergeJoiner { peer: Box<State>, admitted: bool },
@@ -59,15 +59,15 @@ messages! {
     "admitted" Admitted { newcomer: Box<(Name, u64)>, verdict: Result<(), String> },
     /// Changes this node's tags, metadata or address. Sent by the `Cluster` handle, or by the task that
     /// watches for address changes.
-    "update" Update { update: Box<OwnUpdate>, reply: Reply<Result<(), UpdateError>> },
+    "update" Update { update: Box<OwnUpdate>, responder: ResponseSender<Result<(), UpdateError>> },
     /// Marks a dead member as having left the cluster. Sent by the `Cluster` handle.
-    "force_leave" ForceLeave { name: Box<str>, reply: Reply<Result<(), UpdateError>> },
+    "force_leave" ForceLeave { name: Box<str>, responder: ResponseSender<Result<(), UpdateError>> },
     /// If this node has left the cluster, makes the node an active member again under a new instance ID. Sent
     /// when the node starts a join.
-    "rejoin" Rejoin { reply: Reply<()> },
-    /// Makes this node leave the cluster, and replies with the encoded leave message. Sent by the `Cluster`
+    "rejoin" Rejoin { responder: ResponseSender<()> },
+    /// Makes this node leave the cluster, and responds with the encoded leave message. Sent by the `Cluster`
     /// handle.
-    "leave" Leave { reply: Reply<Bytes> },
+    "leave" Leave { responder: ResponseSender<Bytes> },
 }
 
 /// A change to this node's member record. Fields that are `None` are left unchanged.

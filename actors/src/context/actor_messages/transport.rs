@@ -16,7 +16,7 @@ use crate::public_types::message_type::MessageType;
 use crate::public_types::upload::BodyPiece;
 use crate::public_types::{AskError, JoinError};
 use crate::runtime::inbox::{Item, Named, messages};
-use crate::runtime::{Inbox, Reply};
+use crate::runtime::{Inbox, ResponseSender};
 
 use super::{Addressed, Mailboxes};
 
@@ -69,34 +69,34 @@ impl From<JoinError> for JoinFailure {
     }
 }
 
-/// The answer to a [`MemberCommand`], or an error message.
-pub(crate) type Answer<T> = Result<T, String>;
+/// The response to a [`MemberCommand`], or an error message.
+pub(crate) type Response<T> = Result<T, String>;
 
 /// A command that is sent to one member as part of a cluster-wide operation, such as a key rotation.
 pub(crate) enum MemberCommand {
-    /// Changes the member's keys, cluster labels or encryption mode. The reply is the member's resulting
+    /// Changes the member's keys, cluster labels or encryption mode. The response is the member's resulting
     /// status.
-    Rotation(RotationCommand, Reply<Answer<RotationStatus>>),
-    /// Requests the member's list of dead members. The reply contains only the dead members that are missing
+    Rotation(RotationCommand, ResponseSender<Response<RotationStatus>>),
+    /// Requests the member's list of dead members. The response contains only the dead members that are missing
     /// from this node's membership table.
-    Dead(Reply<Answer<Vec<Arc<Member>>>>),
+    Dead(ResponseSender<Response<Vec<Arc<Member>>>>),
 }
 
 impl MemberCommand {
-    /// Replies with an error because the command could not be sent.
+    /// Responds with an error because the command could not be sent.
     pub(crate) fn fail(self, reason: &str) {
         match self {
-            Self::Rotation(_, reply) => {
-                let _ = reply.send(Err(reason.into()));
+            Self::Rotation(_, responder) => {
+                let _ = responder.send(Err(reason.into()));
             }
-            Self::Dead(reply) => {
-                let _ = reply.send(Err(reason.into()));
+            Self::Dead(responder) => {
+                let _ = responder.send(Err(reason.into()));
             }
         }
     }
 }
 
-/// An upload to a peer, with the reply channel for its result.
+/// An upload to a peer, with the response channel for its result.
 pub(crate) struct OutboundUpload {
     pub(crate) to: NodeId,
     pub(crate) handler: HandlerName<'static>,
@@ -106,14 +106,14 @@ pub(crate) struct OutboundUpload {
     pub(crate) head: Bytes,
     /// The body, as the application writes it.
     pub(crate) pieces: mpsc::Receiver<BodyPiece>,
-    pub(crate) reply: Reply<Result<Bytes, AskError>>,
+    pub(crate) responder: ResponseSender<Result<Bytes, AskError>>,
 }
 
 messages! {
     /// A message to Transport. The string before each variant is its name in traces and fail points.
     ToTransport => transport;
 
-    /// Requests a ping over a stream, because the target did not answer datagram pings. Sent by
+    /// Requests a ping over a stream, because the target did not respond to datagram pings. Sent by
     /// `FailureDetector`.
     "stream_ping" StreamPing { seq: u32, target: NodeId, addr: SocketAddr, deadline: Instant },
     /// Starts the `PeerLink` actor for a newly created link to `peer`. Sent by the `Cluster` handle.
@@ -130,7 +130,7 @@ messages! {
     "order" Command { member: Arc<Member>, command: MemberCommand },
     /// Starts a push/pull with the node at `addr`, in order to join or reconnect to a cluster. `expected_name` is the
     /// name that the remote node is required to have, if any.
-    "join" Join { addr: SocketAddr, expected_name: Option<Name>, purpose: PushPull, reply: Reply<Result<NodeId, JoinFailure>> },
+    "join" Join { addr: SocketAddr, expected_name: Option<Name>, purpose: PushPull, responder: ResponseSender<Result<NodeId, JoinFailure>> },
 }
 
 impl Item for ToTransport {}

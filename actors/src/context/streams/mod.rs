@@ -1,9 +1,10 @@
-//! Streams to and from peers: framing, limits, errors, and the fallback ping for members that do not answer
+//! Streams to and from peers: framing, limits, errors, and the fallback ping for members that do not respond to
 //! datagrams.
 //!
-//! [`FramedStream`] carries a stream's messages. Push/pull is implemented in [`transport`](crate::membership::transport),
-//! and user messages in [`peer_link`](crate::messaging::peer_link). Each stream runs as a separate task, so a restart of
-//! Transport does not interrupt it. Each phase of a stream has a timeout.
+//! [`FramedStream`] carries a stream's messages. Push/pull is implemented in
+//! [`transport`](crate::membership::transport), and user messages in [`peer_link`](crate::messaging::peer_link). Each
+//! stream runs as a separate task, so a restart of Transport does not interrupt it. Each phase of a stream has a
+//! timeout.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -33,7 +34,7 @@ use crate::network::Connection;
 use crate::network::fault::{TlsFault, TlsFaultKind};
 use crate::runtime::{Core, LogLine, Subject, log};
 
-/// Maximum size of a stream ping or its answer, in bytes.
+/// Maximum size of a stream ping or its response, in bytes.
 pub(crate) const MAX_PING: usize = 2048;
 
 /// Counts a failed stream in the metrics, labelled with the reason for the failure. TLS failures and
@@ -106,7 +107,7 @@ pub(crate) async fn ping(
         let connection = FramedStream::within(local.core.config.tcp_timeout, dialing).await?;
         let mut stream = FramedStream::new(local, connection);
         stream.open(StreamKind::Ping).await?;
-        answers_ping(&mut stream, seq, target).await
+        responds_to_ping(&mut stream, seq, target).await
     };
 
     // A connection through a proxy proves nothing, because a proxy accepts connections even for a host that is down.
@@ -147,8 +148,8 @@ fn dial_outcome(failure: &StreamError) -> DialOutcome {
     }
 }
 
-/// Sends a ping over a stream that was opened for pings. Returns true if the answer is the matching ack.
-pub(crate) async fn answers_ping(
+/// Sends a ping over a stream that was opened for pings. Returns true if the response is the matching ack.
+pub(crate) async fn responds_to_ping(
     stream: &mut FramedStream<'_>,
     seq: u32,
     target: NodeId,
@@ -159,7 +160,7 @@ pub(crate) async fn answers_ping(
     let bytes = wire.encoded(&ping, MAX_PING).map_err(|_| WireError::TooLong)?;
     stream.write(&[&bytes]).await?;
 
-    let frame = stream.read_answer(MAX_PING).await?;
+    let frame = stream.read_response(MAX_PING).await?;
     let response = wire.decode(&frame)?;
     Ok(matches!(response, Message::Ack(ack) if ack.seq == seq))
 }

@@ -87,9 +87,9 @@ impl AddressState {
 
 /// Changes the address in this node's member record to `ip`. Returns true on success.
 async fn update_member_record(node: &JoiningContext, ip: IpAddr) -> bool {
-    let (reply, response) = oneshot::channel();
+    let (responder, response) = oneshot::channel();
     let update = Box::new(OwnUpdate { ip: Some(ip), ..OwnUpdate::default() });
-    if node.shared.mailboxes.state.command(ToState::Update { update, reply }).is_err() {
+    if node.shared.mailboxes.state.command(ToState::Update { update, responder }).is_err() {
         return false;
     }
     matches!(response.await, Ok(Ok(())))

@@ -110,8 +110,8 @@ impl Attempts {
         if was_withdrawn && !is_withdrawn {
             // Peers may list this node as dead by now. An empty update raises the incarnation, which overrides that. If
             // the inbox is full, the next push/pull leads to a refutation.
-            let (reply, _) = oneshot::channel();
-            let empty_update = ToState::Update { update: Box::default(), reply };
+            let (responder, _) = oneshot::channel();
+            let empty_update = ToState::Update { update: Box::default(), responder };
             let _ = shared.mailboxes.state.command(empty_update);
         }
     }

@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn lookup_that_hangs_does_not_keep_its_runtime_from_ending() {
-        let (answer, hangs) = mpsc::channel::<()>();
+        let (response, hangs) = mpsc::channel::<()>();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let start = Instant::now();
         let given_up = runtime.block_on(async {
@@ -118,6 +118,6 @@ mod tests {
         assert!(given_up.is_err());
         drop(runtime);
         assert!(start.elapsed() < Duration::from_secs(30), "{:?}", start.elapsed());
-        drop(answer);
+        drop(response);
     }
 }

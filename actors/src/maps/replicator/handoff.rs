@@ -54,7 +54,7 @@ struct AskedHolders {
     awaiting_response: SortedSet<NodeId>,
     /// The holders whose requests have timed out, each with the time of the next attempt.
     retry_at: SortedMap<NodeId, Instant>,
-    /// The holders that are leaving or have refused. Asking them again would give the same answer.
+    /// The holders that are leaving or have refused. Asking them again would give the same response.
     declined: SortedSet<NodeId>,
 }
 

@@ -14,7 +14,7 @@ use memberlist_protocol::membership::Name;
 use crate::context::actor_messages::ToReplicator;
 use crate::metrics::actor_names::REPLICATOR;
 use crate::public_types::{FlushReport, MemberEvent};
-use crate::runtime::{Reply, Timer, Wakeup, Wakeups, after, join_all};
+use crate::runtime::{ResponseSender, Timer, Wakeup, Wakeups, after, join_all};
 use crate::supervisor::Child;
 
 mod handoff;
@@ -63,15 +63,15 @@ impl Replicator {
     fn on_message(&self, message: ToReplicator) {
         match message {
             ToReplicator::RunTurn { map_id } => self.run_turn(map_id),
-            ToReplicator::Flush { map_id, timeout, reply } => self.flush(map_id, timeout, reply),
-            ToReplicator::Refresh { map_id, timeout, reply } => self.refresh(map_id, timeout, reply),
-            ToReplicator::LookUp { map_id, keys, reply } => {
-                self.spawn_request("lookup", map_id, reply, async |map| {
+            ToReplicator::Flush { map_id, timeout, responder } => self.flush(map_id, timeout, responder),
+            ToReplicator::Refresh { map_id, timeout, responder } => self.refresh(map_id, timeout, responder),
+            ToReplicator::LookUp { map_id, keys, responder } => {
+                self.spawn_request("lookup", map_id, responder, async |map| {
                     map.puller.eviction.look_up(keys).await
                 });
             }
-            ToReplicator::Close { map_id, timeout, reply } => self.close(map_id, timeout, reply),
-            ToReplicator::HandOver { timeout, reply } => self.hand_over(timeout, reply),
+            ToReplicator::Close { map_id, timeout, responder } => self.close(map_id, timeout, responder),
+            ToReplicator::HandOver { timeout, responder } => self.hand_over(timeout, responder),
         }
     }
 
@@ -131,40 +131,42 @@ impl Replicator {
         state.maps.insert(map_id, ScheduledMap { map, next_turn: turn.next });
     }
 
-    fn flush(&self, map_id: u64, within: Duration, reply: Reply<FlushReport>) {
-        self.spawn_request("flush", map_id, reply, async move |map| map.flusher.flush(after(within)).await);
+    fn flush(&self, map_id: u64, within: Duration, responder: ResponseSender<FlushReport>) {
+        self.spawn_request("flush", map_id, responder, async move |map| {
+            map.flusher.flush(after(within)).await
+        });
     }
 
-    fn refresh(&self, map_id: u64, within: Duration, reply: Reply<FlushReport>) {
-        self.spawn_request("refresh", map_id, reply, async move |map| {
+    fn refresh(&self, map_id: u64, within: Duration, responder: ResponseSender<FlushReport>) {
+        self.spawn_request("refresh", map_id, responder, async move |map| {
             map.search.refresh(after(within)).await
         });
     }
 
     /// Spawns `task` to serve a request from a map handle, such as a flush. Sends the result
-    /// through `reply`. Closing the map or dropping the receiver of `reply` cancels the task.
+    /// through `responder`. Closing the map or dropping the receiver of `responder` cancels the task.
     fn spawn_request<T: 'static>(
         &self,
         task_name: &'static str,
         map_id: u64,
-        mut reply: Reply<T>,
+        mut responder: ResponseSender<T>,
         task: impl AsyncFnOnce(&Replication) -> T + 'static,
     ) {
         let Some(map) = self.get(map_id) else { return };
         self.node.local.spawn(task_name, async move {
             let response = tokio::select! {
                 biased;
-                () = reply.closed() => None,
+                () = responder.closed() => None,
                 response = map.core.unless_closed(task(&map)) => response,
             };
             if let Some(response) = response {
-                let _ = reply.send(response);
+                let _ = responder.send(response);
             }
         });
     }
 
     /// Rejects further writes to a map, hands the map off to another member, and then frees it.
-    fn close(&self, map_id: u64, within: Duration, reply: Reply<FlushReport>) {
+    fn close(&self, map_id: u64, within: Duration, responder: ResponseSender<FlushReport>) {
         let Some(map) = self.get(map_id) else { return };
         if map.core.local.is_closed() {
             return;
@@ -177,13 +179,13 @@ impl Replicator {
             let handoff = map.core.unless_closed(map.hand_over(within, HandoffReason::Close)).await;
             if let Some(handoff) = handoff {
                 map.core.node.local_maps.remove(&map.core.local);
-                let _ = reply.send(handoff.report);
+                let _ = responder.send(handoff.report);
             }
         });
     }
 
-    /// Hands off all maps because the node is leaving. Replies with the names of the maps that will be lost.
-    fn hand_over(&self, within: Duration, reply: Reply<Vec<String>>) {
+    /// Hands off all maps because the node is leaving. Responds with the names of the maps that will be lost.
+    fn hand_over(&self, within: Duration, responder: ResponseSender<Vec<String>>) {
         let mut maps = self.maps();
         maps.retain(|map| map.saver.is_loaded());
 
@@ -195,7 +197,7 @@ impl Replicator {
                 handoff.is_lost.then(|| map.core.name())
             });
             let lost_names = join_all(handoffs).await.into_iter().flatten().collect();
-            let _ = reply.send(lost_names);
+            let _ = responder.send(lost_names);
         });
     }
 

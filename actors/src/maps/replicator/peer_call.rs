@@ -9,7 +9,7 @@ use memberlist_protocol::sync::lww_map::eviction::Cutoffs;
 use super::Replicator;
 use crate::maps::legacy::{Changes, HandOver, Pull};
 use crate::maps::wire::{Announce, Compare, Confirm, Fetch, FetchKept, GetLimits, Greet, LookUp, Push};
-use crate::messaging::answers::{Handled, HandlerResult};
+use crate::messaging::responses::{Handled, HandlerResult};
 use crate::public_types::peer_message::PeerMessage;
 
 /// A message from a peer, with its sender if the message does not name the sender itself.
@@ -57,14 +57,14 @@ impl Response {
 }
 
 impl MessageResponse<Replicator, PeerCall> for Response {
-    fn handle(self, ctx: &mut Context<Replicator>, reply: Option<OneshotSender<HandlerResult>>) {
+    fn handle(self, ctx: &mut Context<Replicator>, responder: Option<OneshotSender<HandlerResult>>) {
         match self {
             Self::Ready(result) => {
-                if let Some(reply) = reply {
-                    let _ = reply.send(result);
+                if let Some(responder) = responder {
+                    let _ = responder.send(result);
                 }
             }
-            Self::Pending(result) => MessageResponse::<_, PeerCall>::handle(result, ctx, reply),
+            Self::Pending(result) => MessageResponse::<_, PeerCall>::handle(result, ctx, responder),
         }
     }
 }

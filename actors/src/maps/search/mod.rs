@@ -153,7 +153,7 @@ impl Search {
             }
         }
 
-        // Search until this copy is synced. Afterwards, only the members that have not answered yet are greeted.
+        // Search until this copy is synced. Afterwards, only the members that have not responded yet are greeted.
         if !self.map.local.is_open_and_synced() {
             let is_alone = self.map.node.core.view.borrow().alive_count() == 1;
             let max_backoff = if is_alone { MAX_BACKOFF_ALONE } else { MAX_SEARCH_BACKOFF };
@@ -424,10 +424,10 @@ impl Search {
         join_all(members.map(|id| self.greet(id))).await;
     }
 
-    /// Starts a push/pull with peer `id` if the peer is slow to answer a `Greet` request. The returned future
+    /// Starts a push/pull with peer `id` if the peer is slow to respond to a `Greet` request. The returned future
     /// never completes.
     ///
-    /// A peer postpones its answer if it missed the gossip about this node's join. The push/pull informs the
+    /// A peer postpones its response if it missed the gossip about this node's join. The push/pull informs the
     /// peer of this node. Without it, a flush on that peer would not wait for this node.
     async fn introduce_if_unanswered(&self, id: &NodeId) -> Infallible {
         sleep(self.map.node.core.config.probe_timeout / 2).await;

@@ -144,12 +144,12 @@ fn size(request: &BroadcastRequest) -> usize {
 
 /// Reports an outcome to the caller, unless the caller already has one.
 fn report(request: &mut BroadcastRequest, outcome: Result<(), NotSent>) {
-    if request.reply.is_closed() {
+    if request.responder.is_closed() {
         return;
     }
 
-    // Sending consumes the reply channel, so the request keeps a closed channel in its place.
+    // Sending consumes the response channel, so the request keeps a closed channel in its place.
     let (closed_channel, _) = oneshot::channel();
-    let reply = mem::replace(&mut request.reply, closed_channel);
-    let _ = reply.send(outcome);
+    let responder = mem::replace(&mut request.responder, closed_channel);
+    let _ = responder.send(outcome);
 }

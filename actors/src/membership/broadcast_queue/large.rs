@@ -14,7 +14,7 @@ use crate::messaging::send_queues::delivery::{BroadcastFanout, DeliveryReport};
 use crate::messaging::send_queues::{MessageKind, OutboundMessage, losses};
 use crate::metrics::DropReason;
 use crate::public_types::{Cause, NotSent};
-use crate::runtime::{LogLine, Reply, log, now};
+use crate::runtime::{LogLine, ResponseSender, log, now};
 
 /// Maximum number of large broadcasts in flight.
 const MAX_LARGE_BROADCASTS: usize = 256;
@@ -58,7 +58,7 @@ impl BroadcastQueue {
         name: Option<Arc<str>>,
         replaces: &[String],
         message: UserBroadcast,
-        reply: Reply<Result<(), NotSent>>,
+        responder: ResponseSender<Result<(), NotSent>>,
     ) {
         let node = &self.node;
         // Invalidate first, because the replaced broadcasts free capacity for this broadcast.
@@ -72,18 +72,18 @@ impl BroadcastQueue {
             let warning = "large broadcast refused: earlier ones still wait for a slow or unreachable member (max 256 \
                 or peer_queue_bytes); use a topic instead";
             log!(node.core, LogLine::LargeBroadcastRefused, warn, in_flight = in_flight.len(), "{warning}");
-            let _ = reply.send(Err(NotSent::Never(Cause::Busy)));
+            let _ = responder.send(Err(NotSent::Never(Cause::Busy)));
             return;
         }
 
         let view = node.core.view();
         let peers: Vec<_> = view.alive().filter(|member| member.id != view.local().id).collect();
         if peers.is_empty() {
-            let _ = reply.send(Ok(()));
+            let _ = responder.send(Ok(()));
             return;
         }
 
-        let fanout = BroadcastFanout::new(len, reply);
+        let fanout = BroadcastFanout::new(len, responder);
         let bytes = encode_for_link(&message);
         for peer in peers {
             let report = DeliveryReport::Part(fanout.part());

@@ -34,7 +34,7 @@ use crate::context::queued_broadcast::QueuedBroadcast;
 use crate::membership::context::MembershipContext;
 use crate::metrics::DropReason;
 use crate::metrics::actor_names::QUEUE;
-use crate::runtime::{LogLine, Reply, Timer, Wakeup, Wakeups, log, now};
+use crate::runtime::{LogLine, ResponseSender, Timer, Wakeup, Wakeups, log, now};
 use crate::supervisor::Child;
 
 mod held;
@@ -75,9 +75,9 @@ pub(crate) struct QueueState {
     last_round: Instant,
     /// Whether a newly queued update should be gossiped early, before the next regular gossip round.
     needs_early_round: bool,
-    /// The reply channel of a pending flush request. The node requests a flush while it is leaving. The reply
+    /// The response channel of a pending flush request. The node requests a flush while it is leaving. The response
     /// is sent once all of this node's own broadcasts have been sent.
-    pending_flush: Option<Reply<()>>,
+    pending_flush: Option<ResponseSender<()>>,
 }
 
 impl QueueState {
@@ -149,10 +149,10 @@ impl BroadcastQueue {
                 let (requester, ids) = *request;
                 self.resend_missing(&requester, ids);
             }
-            ToQueue::Flush(reply) => self.state.borrow_mut().pending_flush = Some(reply),
+            ToQueue::Flush(responder) => self.state.borrow_mut().pending_flush = Some(responder),
             ToQueue::SendLeave(request) => {
-                let (leave_message, reply) = *request;
-                self.send_leave(&leave_message, reply);
+                let (leave_message, responder) = *request;
+                self.send_leave(&leave_message, responder);
             }
         }
     }
@@ -173,7 +173,13 @@ impl BroadcastQueue {
         let node = &self.node;
         // A leave waits for this broadcast for as long as its `unsent_token` exists.
         let BroadcastRequest {
-            name, replaces, message, gossiped: fits_into_packet, reply, unsent_token, ..
+            name,
+            replaces,
+            message,
+            gossiped: fits_into_packet,
+            responder,
+            unsent_token,
+            ..
         } = request;
 
         // An older broadcast may be relayed, large or gossiped, whichever path this broadcast takes. Relayed
@@ -184,12 +190,12 @@ impl BroadcastQueue {
         });
 
         if !fits_into_packet {
-            self.send_large(name, &replaces, message, reply);
+            self.send_large(name, &replaces, message, responder);
             return;
         }
 
         self.invalidate_large(name.as_deref(), &replaces);
-        let queued = QueuedBroadcast { at: now(), reply, _unsent_token: unsent_token };
+        let queued = QueuedBroadcast { at: now(), responder, _unsent_token: unsent_token };
         let is_relayed = self.can_relay(&message) && self.take_relay_token();
         if is_relayed {
             node.local.gossip.borrow_mut().invalidate(name.as_deref(), &replaces, QueuedBroadcast::ended);
@@ -285,9 +291,9 @@ impl BroadcastQueue {
         }
     }
 
-    /// Sends the leave message to random members, and replies with the number of recipients. The message is
+    /// Sends the leave message to random members, and responds with the number of recipients. The message is
     /// sent immediately, because the node may stop before the next gossip round.
-    fn send_leave(&self, leave_message: &[u8], reply: Reply<usize>) {
+    fn send_leave(&self, leave_message: &[u8], responder: ResponseSender<usize>) {
         let node = &self.node;
         let retransmit_limit = node.core.retransmit_limit();
         let member_count = LEAVE_RECIPIENTS.max(retransmit_limit as usize);
@@ -313,15 +319,20 @@ impl BroadcastQueue {
         }
 
         if stream_addrs.is_empty() {
-            let _ = reply.send(udp_recipients);
+            let _ = responder.send(udp_recipients);
         } else {
-            self.reply_when_written(&stream_addrs, udp_recipients, reply);
+            self.respond_when_written(&stream_addrs, udp_recipients, responder);
         }
     }
 
-    /// Replies with the number of recipients once the packet streams to `addrs` have written the leave message. A
+    /// Responds with the number of recipients once the packet streams to `addrs` have written the leave message. A
     /// packet stream may still have to be dialled, and its queue is lost when the node stops.
-    fn reply_when_written(&self, addrs: &[SocketAddr], udp_recipients: usize, reply: Reply<usize>) {
+    fn respond_when_written(
+        &self,
+        addrs: &[SocketAddr],
+        udp_recipients: usize,
+        responder: ResponseSender<usize>,
+    ) {
         let node = &self.node;
         let streams = node.local.packet_streams.borrow();
         let writes: Vec<_> =
@@ -335,7 +346,7 @@ impl BroadcastQueue {
                     recipients += 1;
                 }
             }
-            let _ = reply.send(recipients);
+            let _ = responder.send(recipients);
         });
     }
 
@@ -399,7 +410,7 @@ impl BroadcastQueue {
         }
     }
 
-    /// Answers the callers that need not wait any longer, and schedules the next wake-up.
+    /// Responds to the callers that need not wait any longer, and schedules the next wake-up.
     fn end_turn(&self) {
         let config = &self.node.core.config;
         let is_gossip_enabled = !config.gossip_interval.is_zero() && config.gossip_nodes > 0;
@@ -417,8 +428,8 @@ impl BroadcastQueue {
     }
 
     fn finish_flush(&self) {
-        if let Some(reply) = self.state.borrow_mut().pending_flush.take() {
-            let _ = reply.send(());
+        if let Some(responder) = self.state.borrow_mut().pending_flush.take() {
+            let _ = responder.send(());
         }
     }
 

@@ -22,7 +22,7 @@ use crate::context::queued_broadcast::QueuedBroadcast;
 use crate::metrics::increment;
 use crate::runtime::now;
 
-/// The sequence number of a relay message that answers this node's own request for a missing broadcast.
+/// The sequence number of a relay message that responds to this node's own request for a missing broadcast.
 const REQUESTED_SEQ: u32 = 0;
 
 impl BroadcastQueue {
@@ -162,7 +162,7 @@ impl BroadcastQueue {
         }
     }
 
-    /// Answers a member's request for missing broadcasts.
+    /// Responds to a member's request for missing broadcasts.
     pub(super) fn resend_missing(&self, requester: &Member, ids: Vec<BroadcastId>) {
         let max_size = self.max_body_size();
         self.with_surroundings(|surroundings| {

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use memberlist_protocol::membership::table::UpdateDropReason;
 
 use super::Delegates;
-use super::questions;
+use super::requests;
 use crate::context::NodeShared;
 use crate::context::actor_messages::{AdmissionOrigin, ToState};
 use crate::public_types::Admit;
@@ -17,7 +17,7 @@ const MAX_REASON_CHARS: usize = 200;
 
 impl Delegates {
     /// Asks the application whether to admit a node, and sends the decision to `requester`. If no admission
-    /// handler is registered, every node is admitted. If the handler does not answer, the node is rejected.
+    /// handler is registered, every node is admitted. If the handler does not respond, the node is rejected.
     pub(super) fn request_admission(&self, request: Admit, requester: AdmissionOrigin) {
         let handler = self.state.borrow().admission_handler.clone();
         let Some(handler) = handler else {
@@ -38,7 +38,7 @@ impl Delegates {
         let description = describe(&request);
         let node = self.node.clone();
         self.node.local.spawn("question", async move {
-            let response = questions::ask(&node.core, description, &handler, request).await;
+            let response = requests::ask(&node.core, description, &handler, request).await;
             drop(pending_token);
 
             let decision = match response {
@@ -70,8 +70,8 @@ fn send_decision(shared: &NodeShared, requester: AdmissionOrigin, decision: Resu
         AdmissionOrigin::State { name, number } => {
             shared.command(ToState::Admitted { newcomer: Box::new((name, number)), verdict: decision });
         }
-        AdmissionOrigin::Stream(reply) => {
-            let _ = reply.send(decision);
+        AdmissionOrigin::Stream(responder) => {
+            let _ = responder.send(decision);
         }
     }
 }

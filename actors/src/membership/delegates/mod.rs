@@ -22,12 +22,14 @@ use crate::messaging::broadcasts::is_gossiped;
 use crate::messaging::handlers::UnlinkedMessage;
 use crate::metrics::DropReason;
 use crate::public_types::{Admit, MemberEvent, Sender};
-use crate::runtime::{LogLine, NewSubscription, Reply, SubscriberQueue, Timer, Wakeup, Wakeups, log};
+use crate::runtime::{
+    LogLine, NewSubscription, ResponseSender, SubscriberQueue, Timer, Wakeup, Wakeups, log,
+};
 use crate::supervisor::Child;
 
 mod admission;
-mod questions;
 mod registrations;
+mod requests;
 pub(crate) mod shared_states;
 
 /// Maximum number of this node's previous instance IDs to remember. The node uses these IDs to recognize
@@ -115,9 +117,9 @@ impl Delegates {
         match message {
             ToDelegates::Events { changes, view } => self.publish(&changes, view),
             ToDelegates::User { message, relay_header } => self.on_packet_broadcast(message, relay_header),
-            ToDelegates::Deliver { broadcast, reply } => self.on_link_broadcast(broadcast, reply),
-            ToDelegates::Admit { question, asker } => self.request_admission(question, asker),
-            ToDelegates::Export { joining, reply } => self.export_states(joining, reply),
+            ToDelegates::Deliver { broadcast, responder } => self.on_link_broadcast(broadcast, responder),
+            ToDelegates::Admit { request, asker } => self.request_admission(request, asker),
+            ToDelegates::Export { joining, responder } => self.export_states(joining, responder),
             ToDelegates::MergeShared { from, joining, shared } => self.merge_states(&from, joining, shared),
             ToDelegates::Share(registration) => self.add_shared_state(registration),
             ToDelegates::Subscribe(subscription) => self.subscribe(subscription),
@@ -196,14 +198,14 @@ impl Delegates {
     }
 
     /// Handles a broadcast that arrived over a link.
-    fn on_link_broadcast(&self, message: UserBroadcast, reply: Reply<Receipt>) {
+    fn on_link_broadcast(&self, message: UserBroadcast, responder: ResponseSender<Receipt>) {
         let is_new = self.record_broadcast(&message);
         if !is_new {
-            let _ = reply.send(Receipt::Taken);
+            let _ = responder.send(Receipt::Taken);
             return;
         }
 
-        self.deliver_broadcast(&message, Some(reply));
+        self.deliver_broadcast(&message, Some(responder));
 
         // The origin sends a large broadcast to every member itself. A small broadcast arrives over a stream
         // only if datagrams do not get through, so other members may depend on this node to spread it.
@@ -224,15 +226,16 @@ impl Delegates {
     }
 
     /// Delivers a broadcast to its handlers. The handlers see the node that created the broadcast as its
-    /// sender, even if other nodes forwarded it. `reply` is set only for a broadcast that arrived over a
+    /// sender, even if other nodes forwarded it. `responder` is set only for a broadcast that arrived over a
     /// link.
-    fn deliver_broadcast(&self, message: &UserBroadcast, reply: Option<Reply<Receipt>>) {
+    fn deliver_broadcast(&self, message: &UserBroadcast, responder: Option<ResponseSender<Receipt>>) {
         let origin = message.origin.clone();
         let is_member =
             self.node.core.view.borrow().get(origin.name()).is_some_and(|member| member.id == origin);
         let sender = if is_member { Sender::Member(origin) } else { Sender::Stranger(origin) };
 
-        let incoming = UnlinkedMessage { bytes: message.bytes.clone(), reliable: reply.is_some(), reply };
+        let incoming =
+            UnlinkedMessage { bytes: message.bytes.clone(), reliable: responder.is_some(), responder };
         self.node.local_messaging.deliver_unlinked(&sender, &message.kind, incoming);
     }
 }

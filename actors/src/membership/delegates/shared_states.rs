@@ -14,14 +14,14 @@ use bytes::Bytes;
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::{WireError, shared_state};
 
-use super::{Delegates, questions};
+use super::{Delegates, requests};
 use crate::context::NodeShared;
 use crate::context::actor_messages::SharedStateRegistration;
 use crate::joining::push_pull_now::push_pull_now;
 use crate::membership::context::MembershipContext;
 use crate::metrics::DropReason;
 use crate::public_types::{Export, Merge, NodeEvent};
-use crate::runtime::{Core, LogLine, Reply, Subject, join_all, log, logs};
+use crate::runtime::{Core, LogLine, ResponseSender, Subject, join_all, log, logs};
 
 /// The reserved shared-state key under which schemas are sent during a push/pull. Its value is a map with one
 /// entry per typed shared state. Each entry contains the state's key and the state's schema.
@@ -81,11 +81,11 @@ impl Delegates {
         }
     }
 
-    /// Collects all shared states from the application, and replies with their encoding.
-    pub(super) fn export_states(&self, is_join: bool, reply: Reply<Bytes>) {
+    /// Collects all shared states from the application, and responds with their encoding.
+    pub(super) fn export_states(&self, is_join: bool, responder: ResponseSender<Bytes>) {
         let exporters = self.exporters();
         if exporters.is_empty() {
-            let _ = reply.send(Bytes::new());
+            let _ = responder.send(Bytes::new());
             return;
         }
 
@@ -94,7 +94,7 @@ impl Delegates {
         self.node.local.spawn("question", async move {
             let exported = collect_states(&node.core, exporters, is_join).await;
             let bytes = encode_states(&node, exported, &mut state.borrow_mut().shared_states);
-            let _ = reply.send(bytes);
+            let _ = responder.send(bytes);
         });
     }
 
@@ -189,7 +189,7 @@ impl Delegates {
 async fn collect_states(core: &Core, exporters: Vec<Exporter>, is_join: bool) -> Vec<ExportedState> {
     let requests = exporters.into_iter().map(|(key, recipient)| async move {
         let description = format_args!("Export of {key:?}");
-        let response = questions::ask(core, description, &recipient, Export { joining: is_join }).await;
+        let response = requests::ask(core, description, &recipient, Export { joining: is_join }).await;
         (key, response.unwrap_or_default())
     });
 

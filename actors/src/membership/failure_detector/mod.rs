@@ -1,7 +1,7 @@
 //! The **FailureDetector** actor runs the probe rounds.
 //!
 //! It sends pings, and receives acks, nacks and indirect ping requests from Transport. When a member does not
-//! answer a probe, the actor notifies NodeState.
+//! respond to a probe, the actor notifies NodeState.
 //!
 //! The decisions are made by [`Detector`], a state machine without I/O. The actor passes each message and timeout to
 //! that state machine, and carries out the [`Action`]s that it returns.
@@ -49,10 +49,10 @@ pub(crate) struct DetectorState {
     pings: SortedMap<u32, AfterPing>,
 }
 
-/// The answer to an on-demand ping.
+/// The response to an on-demand ping.
 struct PingResponse {
     rtt: Duration,
-    /// The instance number of the node that answered.
+    /// The instance number of the node that responded.
     run: u64,
 }
 
@@ -73,12 +73,12 @@ pub(crate) struct FailureDetector {
     handled_stalls: u64,
     /// The start time of the probe round that was in progress when the actor last ran, if any.
     round_start: Option<Instant>,
-    /// The send time of the most recent ping that a peer answered. It is stored so that each answered ping is
+    /// The send time of the most recent ping that a peer responded to. It is stored so that each answered ping is
     /// reported to [`Core::contact`](crate::runtime::Core::contact) only once.
     last_answered_ping: Option<Instant>,
     /// The earliest time at which [`update_watch`](Self::update_watch) chooses the watched member again.
     next_watch_update: Instant,
-    /// The streams that are closed unless their members answer within a probe interval.
+    /// The streams that are closed unless their members respond within a probe interval.
     silent_streams: RefCell<Vec<SilentStream>>,
 }
 
@@ -142,8 +142,8 @@ impl FailureDetector {
             // In a name conflict, both the member that holds the name and the node that claims it are probed.
             ToDetector::ProbeHolder(id) => detector.borrow_mut().claimed(*id, now),
             ToDetector::ProbeClaimant(member) => detector.borrow_mut().claimant(member, now),
-            ToDetector::Stats { reply } => {
-                let _ = reply.send(self.member_stats());
+            ToDetector::Stats { responder } => {
+                let _ = responder.send(self.member_stats());
             }
             ToDetector::LowerHealth => detector.borrow_mut().doubt(HEALTH_PENALTY),
         }
@@ -254,7 +254,7 @@ impl FailureDetector {
                 };
                 self.end_ping(seq, Err(error));
             }
-            // A node that claims a member's name has answered its probe.
+            // A node that claims a member's name has responded to its probe.
             Action::Found { alive } => node.shared.push_update(ToState::Alive { alive, answered: true }),
             Action::UdpLost { id } => {
                 self.publish_own_death();
@@ -349,9 +349,9 @@ impl FailureDetector {
     /// Performs the follow-up action of a completed ping.
     fn run_follow_up(&self, follow_up: AfterPing, result: Result<PingResponse, AskError>) {
         match follow_up {
-            AfterPing::Report(reply) => {
+            AfterPing::Report(responder) => {
                 let rtt = result.map(|response| response.rtt);
-                let _ = reply.send(rtt);
+                let _ = responder.send(rtt);
             }
             AfterPing::Send(datagram) => match result {
                 Ok(response) => self.send_to_instance(datagram, response.run),
@@ -377,7 +377,7 @@ impl FailureDetector {
         }
     }
 
-    /// Queues a datagram for the instance `run`, which has just answered a ping.
+    /// Queues a datagram for the instance `run`, which has just responded to a ping.
     fn send_to_instance(&self, datagram: UntypedDatagram, run: u64) {
         let target = Target { run, ..datagram.to };
         let result = self.node.shared.cast(&target, &datagram.bytes);
@@ -459,7 +459,7 @@ impl FailureDetector {
         self.round_start = current_start;
     }
 
-    /// Records a newly answered ping as contact with the cluster, and warns if the answer ends a long outage.
+    /// Records a newly answered ping as contact with the cluster, and warns if the response ends a long outage.
     fn record_contact(&mut self) {
         let Some(pinged_at) = self.node.detector.borrow().answered_since() else { return };
         if self.last_answered_ping == Some(pinged_at) {
@@ -468,7 +468,7 @@ impl FailureDetector {
         self.last_answered_ping = Some(pinged_at);
 
         let member_count = self.node.core.view.borrow().alive_count();
-        let outage = self.node.core.record_answer(pinged_at, member_count);
+        let outage = self.node.core.record_response(pinged_at, member_count);
         if let Some(outage) = outage {
             let seconds = outage.as_secs();
             log!(
@@ -509,7 +509,7 @@ impl Actor for FailureDetector {
         Self::add_stream(wakeups, ctx);
     }
 
-    /// Drops the pending pings with their reply channels, so that their callers get an error.
+    /// Drops the pending pings with their response channels, so that their callers get an error.
     fn stopped(&mut self, _: &mut Context<Self>) {
         self.state.take();
     }

@@ -16,7 +16,7 @@ use crate::runtime::{LogLine, Subject, log, logs};
 pub(super) const CONFIRMATIONS: u8 = 3;
 
 impl FailureDetector {
-    /// Handles a probe that the member `id` answered only on a new connection. Either UDP has failed, or the
+    /// Handles a probe that the member `id` responded to only on a new connection. Either UDP has failed, or the
     /// packet stream that replaces UDP has stalled.
     pub(super) fn on_answer_only_over_stream(&self, id: &NodeId) {
         if let Some(member) = self.member_on_stream(id) {
@@ -37,7 +37,7 @@ impl FailureDetector {
         }
     }
 
-    /// Pings a member over UDP if it has just answered a probe over a packet stream, so that a fallback to
+    /// Pings a member over UDP if it has just responded to a probe over a packet stream, so that a fallback to
     /// streams ends when UDP works again.
     pub(super) fn recheck_udp(&self, id: &NodeId) {
         if self.node.shared.is_tcp_only {
@@ -97,7 +97,7 @@ impl FailureDetector {
         }
     }
 
-    /// Reports a member that still answers pings over its packet stream but not by datagram.
+    /// Reports a member that still responds to pings over its packet stream but not by datagram.
     pub(super) fn report_udp_loss(&self, id: &NodeId) {
         increment(&self.node.core.counters.udp_lost);
         self.warn_of_blocked_udp(id);

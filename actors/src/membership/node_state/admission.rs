@@ -69,7 +69,7 @@ impl NodeState {
         match admission {
             Admission::Ask(number) => {
                 let requester = AdmissionOrigin::State { name, number };
-                node.shared.command(ToDelegates::Admit { question: request, asker: requester });
+                node.shared.command(ToDelegates::Admit { request, asker: requester });
             }
             Admission::Asked => node.core.counters.count_drop(UpdateDropReason::Asked),
             Admission::Refused => node.core.counters.count_drop(UpdateDropReason::Vetoed),

@@ -18,7 +18,7 @@ use memberlist_protocol::wire::state::{OwnBytes, Question, Refusal, State};
 use super::{MembershipState, NodeState, UpdateSource};
 use crate::context::actor_messages::PushPull;
 use crate::metrics::DropReason;
-use crate::runtime::{Reply, now};
+use crate::runtime::{ResponseSender, now};
 
 /// Number of member records that are merged before the actor yields. A batch of this size takes about a
 /// millisecond.
@@ -43,7 +43,7 @@ pub(super) struct OutboundPushPull {
     /// The time from the dial until the peer's state was ready to be merged.
     pub(super) elapsed_millis: u32,
     /// Receives the peer's ID when the merge has finished.
-    pub(super) reply: Reply<Result<NodeId, Refusal>>,
+    pub(super) responder: ResponseSender<Result<NodeId, Refusal>>,
 }
 
 /// Properties of the local table that show what a merge has changed.
@@ -112,7 +112,7 @@ impl NodeState {
         let members = &self.state.borrow().members;
         match question {
             Question::Known(known_members) => push_pull::rest(members, known_members),
-            // The stream's task answers a summary with a comparison, so no records are wanted yet.
+            // The stream's task responds to a summary with a comparison, so no records are wanted yet.
             Question::Summary(_) => differences::wanted(&members.view(), &[]),
             Question::Wanted(names) => differences::wanted(&members.view(), names),
         }
@@ -136,7 +136,7 @@ impl NodeState {
         match self.check_state(&peer_state, Some(outbound.reason)) {
             Ok(()) => self.state.borrow_mut().queue_merge(peer_state, is_admitted, Some(outbound)),
             Err(refusal) => {
-                let _ = outbound.reply.send(Err(refusal));
+                let _ = outbound.responder.send(Err(refusal));
             }
         }
     }
@@ -270,7 +270,7 @@ impl NodeState {
     }
 
     /// Completes a merge by scheduling any follow-up push/pulls. If this node initiated the push/pull, it publishes
-    /// a view that includes the merged state, and then replies to the waiting task.
+    /// a view that includes the merged state, and then responds to the waiting task.
     fn finish_merge(&self, merge: PendingMerge, now: Instant) {
         let PendingMerge { peer_state, table_before, outbound, .. } = merge;
         let change_count = self.state.borrow().members.version() - table_before.version;
@@ -303,7 +303,7 @@ impl NodeState {
         }
 
         self.publish();
-        let _ = outbound.reply.send(Ok(peer.clone()));
+        let _ = outbound.responder.send(Ok(peer.clone()));
     }
 }
 

@@ -138,37 +138,37 @@ impl NodeState {
             ToState::Dead(dead) => self.on_dead(&dead, now),
             ToState::Accuse(probe) => self.on_failed_probe(*probe, now),
             ToState::DigestDiffers(name) => self.start_anti_entropy(&name, now),
-            ToState::OwnState { join, reply } => {
-                let _ = reply.send(self.encode_own_state(join));
+            ToState::OwnState { join, responder } => {
+                let _ = responder.send(self.encode_own_state(join));
             }
-            ToState::Merge { peer, admitted, purpose, millis, reply } => {
-                let push_pull = OutboundPushPull { reason: purpose, elapsed_millis: millis, reply };
+            ToState::Merge { peer, admitted, purpose, millis, responder } => {
+                let push_pull = OutboundPushPull { reason: purpose, elapsed_millis: millis, responder };
                 self.on_push_pull_response(peer, admitted, push_pull);
             }
-            ToState::PushPull { peer, admitted, reply } => {
+            ToState::PushPull { peer, admitted, responder } => {
                 let response = self.on_push_pull_request(peer, admitted);
-                let _ = reply.send(response);
+                let _ = responder.send(response);
             }
             ToState::MergeJoiner { peer, admitted } => self.on_confirmed_join(peer, admitted),
             ToState::Admitted { newcomer, verdict } => {
                 let (name, request_number) = *newcomer;
                 self.on_admission_decision(&name, request_number, verdict, now);
             }
-            ToState::Update { update, reply } => {
+            ToState::Update { update, responder } => {
                 let result = self.update_own_record(*update, now);
-                let _ = reply.send(result);
+                let _ = responder.send(result);
             }
-            ToState::ForceLeave { name, reply } => {
+            ToState::ForceLeave { name, responder } => {
                 let result = self.force_leave(&name, now);
-                let _ = reply.send(result);
+                let _ = responder.send(result);
             }
-            ToState::Rejoin { reply } => {
+            ToState::Rejoin { responder } => {
                 self.rejoin(now);
-                let _ = reply.send(());
+                let _ = responder.send(());
             }
-            ToState::Leave { reply } => {
+            ToState::Leave { responder } => {
                 let leave_message = self.leave(now);
-                let _ = reply.send(leave_message);
+                let _ = responder.send(leave_message);
             }
         }
     }
@@ -180,8 +180,8 @@ impl NodeState {
         self.merge_record(record, is_quiet, None, now);
     }
 
-    /// Handles a node that has claimed a member's name, and has now answered a probe. If that member still holds the
-    /// name, the answer only confirms the claim. Otherwise, the node may join.
+    /// Handles a node that has claimed a member's name, and has now responded to a probe. If that member still holds
+    /// the name, the response only confirms the claim. Otherwise, the node may join.
     fn on_claimant_answered(&self, alive: Alive, now: Instant) {
         let is_name_taken = self.state.borrow_mut().members.answered(&alive.id, now);
         if !is_name_taken {

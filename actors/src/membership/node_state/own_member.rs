@@ -1,7 +1,7 @@
 //! Commands that change this node's membership: update, leave and rejoin. This module also forces dead
 //! members to leave.
 //!
-//! Each command publishes the resulting view before it replies.
+//! Each command publishes the resulting view before it responds.
 
 use std::time::Instant;
 

@@ -56,7 +56,7 @@ impl NodeState {
 }
 
 /// Tries once to reconnect to a missing member, and returns whether that succeeded. Most attempts end before the
-/// push/pull starts: either the member does not answer, or it has become alive again in the meantime.
+/// push/pull starts: either the member does not respond, or it has become alive again in the meantime.
 async fn try_reconnect(node: &MembershipContext, attempt: ReconnectAttempt) -> bool {
     if attempt.way == ReconnectMethod::Ping
         && let ReconnectTarget::Member(name) = &attempt.whom
@@ -78,13 +78,13 @@ async fn try_reconnect(node: &MembershipContext, attempt: ReconnectAttempt) -> b
     }
 }
 
-/// Returns whether any instance of the member `name` answers a ping.
+/// Returns whether any instance of the member `name` responds to a ping.
 async fn ping(node: &MembershipContext, name: &Name, addr: SocketAddr) -> bool {
     let any_instance = NodeId::new(name.clone(), NodeId::ANY_RUN);
-    let (reply, response) = oneshot::channel();
+    let (responder, response) = oneshot::channel();
     node.shared.command(ToDetector::Ping {
         target: Box::new((any_instance, addr)),
-        after_ping: Box::new(AfterPing::Report(reply)),
+        after_ping: Box::new(AfterPing::Report(responder)),
     });
     matches!(response.await, Ok(Ok(_)))
 }
@@ -112,8 +112,8 @@ async fn push_pull(
     expected_name: Option<Name>,
     reason: PushPull,
 ) -> bool {
-    let (reply, response) = oneshot::channel();
-    node.shared.command(ToTransport::Join { addr, expected_name, purpose: reason, reply });
+    let (responder, response) = oneshot::channel();
+    node.shared.command(ToTransport::Join { addr, expected_name, purpose: reason, responder });
 
     // No timeout here. The push/pull has its own timeouts, and a large state may take a long time.
     let Ok(result) = response.await else { return false };

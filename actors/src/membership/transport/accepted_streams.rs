@@ -67,7 +67,7 @@ async fn serve_kind(
             if Greeting::starts(&frame) && supports_packet_streams(node) {
                 packet_streams::serve(node, permit, stream, &frame, from).await
             } else {
-                answer_ping(node, stream, &frame, from).await
+                respond_to_ping(node, stream, &frame, from).await
             }
         }
         StreamKind::User => receive_user_message(node, stream, from).await,
@@ -82,7 +82,7 @@ fn supports_join_checks(node: &TransportContext) -> bool {
     node.core.config.wire.has_version_5(node.core.view.borrow().local().versions)
 }
 
-/// Serves a push/pull. If it was a join, also updates the joining node's key or label, and answers its join check.
+/// Serves a push/pull. If it was a join, also updates the joining node's key or label, and responds to its join check.
 async fn serve_push_pull(
     node: &Rc<TransportContext>,
     permit: &StreamPermit,
@@ -104,9 +104,9 @@ async fn serve_push_pull(
     Ok(())
 }
 
-/// Answers the ping in `frame`, unless it is addressed to another node. Except during a join check, also asks
+/// Responds to the ping in `frame`, unless it is addressed to another node. Except during a join check, also asks
 /// FailureDetector to check whether UDP reaches the sender.
-async fn answer_ping(
+async fn respond_to_ping(
     node: &TransportContext,
     stream: &mut FramedStream<'_>,
     frame: &[u8],
@@ -156,7 +156,7 @@ async fn receive_user_message(
 /// Tells the peer why its stream has failed, if the peer's protocol has a message for that failure.
 async fn send_rejection(stream: &mut FramedStream<'_>, failure: &StreamError) {
     match *failure {
-        // HashiCorp's memberlist does not answer a stream with the wrong label either.
+        // HashiCorp's memberlist does not respond to a stream with the wrong label either.
         StreamError::Wire(WireError::Label) if stream.is_hashicorp() => {}
         StreamError::Wire(error) if stream.is_hashicorp() => {
             let rejection = hashicorp::error(&error.to_string());

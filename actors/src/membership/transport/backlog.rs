@@ -315,7 +315,7 @@ impl Transport {
         for (kind, bytes) in packet.content.parts.parts() {
             let is_untyped = kind.is_empty();
             let sender = if is_untyped { &packet.senders.untyped } else { &packet.senders.typed };
-            let message = UnlinkedMessage { bytes, reliable: false, reply: None };
+            let message = UnlinkedMessage { bytes, reliable: false, responder: None };
             self.node.local_messaging.deliver_unlinked(sender, kind, message);
         }
     }

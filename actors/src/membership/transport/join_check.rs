@@ -11,7 +11,7 @@
 //! peer -> joiner:  the result of a ping over a new connection (1 byte)
 //! ```
 //!
-//! The joiner closes the stream when it has no further question. A peer before 0.1.5 closes it after the push/pull.
+//! The joiner closes the stream when it has no further request. A peer before 0.1.5 closes it after the push/pull.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -137,9 +137,9 @@ impl<'a> JoinCheck<'a> {
     }
 
     /// Sends one frame, and returns the first byte of the response.
-    async fn ask(&mut self, question: &[u8]) -> Result<u8, StreamError> {
-        self.stream.write(&[question]).await?;
-        let response = self.stream.read_answer(MAX_FRAME).await?;
+    async fn ask(&mut self, request: &[u8]) -> Result<u8, StreamError> {
+        self.stream.write(&[request]).await?;
+        let response = self.stream.read_response(MAX_FRAME).await?;
         let code = response.first().ok_or(WireError::Truncated)?;
         Ok(*code)
     }
@@ -164,7 +164,7 @@ async fn take_turn(
 }
 
 /// Responds to the check of a node that has just joined with the advertised address `addr`. An error usually means
-/// that the node has no further question.
+/// that the node has no further request.
 pub(super) async fn serve(
     node: &TransportContext,
     permit: &StreamPermit,
@@ -172,14 +172,14 @@ pub(super) async fn serve(
     joiner: NodeId,
     addr: SocketAddr,
 ) -> Result<(), StreamError> {
-    // The first question is an empty frame, which asks for this node's status.
+    // The first request is an empty frame, which asks for this node's status.
     stream.read_frame(MAX_FRAME).await?;
     let status_code = node.joining.attempts.own_status() as u8;
     stream.write(&[&[status_code]]).await?;
 
-    // The second question asks this node to dial the joiner.
-    let question = stream.read_frame(MAX_FRAME).await?;
-    let millis_bytes = question.first_chunk().ok_or(WireError::Truncated)?;
+    // The second request asks this node to dial the joiner.
+    let request = stream.read_frame(MAX_FRAME).await?;
+    let millis_bytes = request.first_chunk().ok_or(WireError::Truncated)?;
     let requested_limit = Duration::from_millis(u32::from_be_bytes(*millis_bytes).into());
     let deadline = Instant::now() + requested_limit.min(node.core.config.tcp_timeout);
 

@@ -20,15 +20,15 @@ use memberlist_protocol::wire::stream::StreamKind;
 use memberlist_protocol::wire::{WireError, native};
 use zeroize::Zeroize;
 
-use crate::context::actor_messages::{Answer, MemberCommand};
+use crate::context::actor_messages::{MemberCommand, Response};
 use crate::context::streams::limits::{StreamLimits, StreamPermit, StreamUse};
 use crate::context::streams::{FramedStream, StreamCredentials, StreamError, report_failure};
-use crate::membership::transport::{TransportContext, other_keys, push_pull, reply_with};
+use crate::membership::transport::{TransportContext, other_keys, push_pull, respond_with};
 use crate::metrics::{DropReason, increment};
 use crate::runtime::{LogLine, log, logs};
 
 /// Sends `request` to `member`. The request is either a key rotation command or a query for the list of dead
-/// members. It is cancelled if the requester stops waiting for the reply.
+/// members. It is cancelled if the requester stops waiting for the response.
 pub(crate) async fn run(
     node: Rc<TransportContext>,
     permit: StreamPermit,
@@ -36,16 +36,16 @@ pub(crate) async fn run(
     request: MemberCommand,
 ) {
     match request {
-        MemberCommand::Rotation(command, reply) => {
+        MemberCommand::Rotation(command, responder) => {
             let status = send(&node, &permit, member.id.clone(), member.addr, command, None);
-            reply_with(reply, status).await;
+            respond_with(responder, status).await;
         }
-        MemberCommand::Dead(reply) => {
+        MemberCommand::Dead(responder) => {
             let dead_members = async {
                 let result = push_pull::fetch_unknown_dead(&node, &permit, member.addr).await;
                 result.map_err(|failure| failure.to_string())
             };
-            reply_with(reply, dead_members).await;
+            respond_with(responder, dead_members).await;
         }
     }
 }
@@ -59,7 +59,7 @@ async fn send(
     addr: SocketAddr,
     command: RotationCommand,
     credentials: Option<StreamCredentials>,
-) -> Answer<RotationStatus> {
+) -> Response<RotationStatus> {
     match exchange(node, &to, addr, command, credentials.as_ref()).await {
         Ok(status) if status.id == to => Ok(status),
         Ok(status) => Err(format!("a different node answered: {}", logs::node(&status.id))),
@@ -92,7 +92,7 @@ async fn exchange(
     let request = native::encode_order(&AddressedCommand { from, to: to.clone(), order: command });
     stream.write(&[&request]).await?;
 
-    let response = stream.read_answer(MAX_STANDING).await?;
+    let response = stream.read_response(MAX_STANDING).await?;
     Ok(native::decode_standing(&response)?)
 }
 

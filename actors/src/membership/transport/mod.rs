@@ -37,7 +37,7 @@ use crate::metrics::DropReason;
 use crate::metrics::actor_names::TRANSPORT;
 use crate::public_types::{AskError, Cause, JoinError, NotSent};
 use crate::runtime::inbox::{ReadyCheck, keep_waker};
-use crate::runtime::{Core, LogLine, Reply, Subject, Timer, Wakeup, Wakeups, log, logs, now};
+use crate::runtime::{Core, LogLine, ResponseSender, Subject, Timer, Wakeup, Wakeups, log, logs, now};
 use crate::supervisor::Child;
 
 mod accepted_streams;
@@ -60,7 +60,7 @@ use former_instances::FormerInstances;
 use join_check::{CheckTurns, JoinCheck};
 use packet_streams::{ReceivedPackets, StreamPacket};
 
-/// The number of bytes that one permit of [`TransportContext::state_reply_memory`] represents.
+/// The number of bytes that one permit of [`TransportContext::state_response_memory`] represents.
 const BYTES_PER_MEMORY_PERMIT: usize = 1024;
 
 /// The state of Transport, which survives a restart of the actor.
@@ -77,7 +77,7 @@ pub(crate) struct TransportState {
     read_backoff: ErrorBackoff,
     /// The backoff after errors in accepting streams. Datagrams are still read during this backoff.
     accept_backoff: ErrorBackoff,
-    /// Limits the rate at which this node replies to senders that are not members.
+    /// Limits the rate at which this node responds to senders that are not members.
     non_member_limit: TokenBucket,
 }
 
@@ -134,8 +134,8 @@ pub(crate) struct TransportContext {
     peer_links: Rc<LinkContext>,
     /// This node's previous instances, from before it restarted or rejoined.
     former_instances: RefCell<FormerInstances>,
-    /// Limits the memory used by push/pull replies that are being sent.
-    state_reply_memory: Semaphore,
+    /// Limits the memory used by push/pull responses that are being sent.
+    state_response_memory: Semaphore,
     /// Lets only one peer at a time dial this node for a [join check](join_check).
     check_turns: CheckTurns,
     /// Passes the packets that arrive on packet streams to the actor.
@@ -159,7 +159,7 @@ impl TransportContext {
             local_messaging: membership.local_messaging.clone(),
             peer_links: Rc::new(peer_links),
             former_instances: RefCell::new(former_instances),
-            state_reply_memory: Semaphore::new(memory_permits),
+            state_response_memory: Semaphore::new(memory_permits),
             check_turns: CheckTurns::default(),
             stream_packets,
             membership,
@@ -201,8 +201,8 @@ impl Transport {
             ToTransport::PushPull { addr, purpose } => self.start_push_pull(addr, purpose),
             ToTransport::FormerRun(run) => self.node.former_instances.borrow_mut().note(run, now()),
             ToTransport::Command { member, command } => self.start_command(member, command),
-            ToTransport::Join { addr, expected_name, purpose, reply } => {
-                self.start_join(addr, expected_name, purpose, reply);
+            ToTransport::Join { addr, expected_name, purpose, responder } => {
+                self.start_join(addr, expected_name, purpose, responder);
             }
         }
     }
@@ -232,7 +232,7 @@ impl Transport {
         let Some(permit) = permit else {
             uploads::report_too_many(&self.node.core);
             let error = AskError::NotSent(NotSent::Never(Cause::Busy));
-            let _ = upload.reply.send(Err(error));
+            let _ = upload.responder.send(Err(error));
             return;
         };
 
@@ -265,30 +265,30 @@ impl Transport {
         self.node.local.spawn("order", task);
     }
 
-    /// Spawns a task that joins the node at `addr`, replies with the result, and then runs any [`JoinCheck`].
+    /// Spawns a task that joins the node at `addr`, responds with the result, and then runs any [`JoinCheck`].
     fn start_join(
         &self,
         addr: SocketAddr,
         expected_name: Option<Name>,
         reason: PushPull,
-        reply: Reply<Result<NodeId, JoinFailure>>,
+        responder: ResponseSender<Result<NodeId, JoinFailure>>,
     ) {
         let Some(permit) = self.outbound_permit() else {
-            let _ = reply.send(Err(JoinError::Busy.into()));
+            let _ = responder.send(Err(JoinError::Busy.into()));
             return;
         };
 
         let node = self.node.clone();
         self.node.local.spawn("join", async move {
             let mut pending_check = None;
-            reply_with(reply, async {
+            respond_with(responder, async {
                 let (peer, check) = join(&node, permit, expected_name, addr, reason).await?;
                 pending_check = check;
                 Ok(peer)
             })
             .await;
 
-            // The check runs after the reply, so that the deadline of the join does not cancel it.
+            // The check runs after the response, so that the deadline of the join does not cancel it.
             if let Some(check) = pending_check {
                 check.run().await;
             }
@@ -340,13 +340,13 @@ impl Transport {
     }
 }
 
-/// Runs `work` and sends its result to `reply`. The work is cancelled if the receiver of `reply` is dropped.
-async fn reply_with<T>(mut reply: Reply<T>, work: impl Future<Output = T>) {
+/// Runs `work` and sends its result to `responder`. The work is cancelled if the receiver of `responder` is dropped.
+async fn respond_with<T>(mut responder: ResponseSender<T>, work: impl Future<Output = T>) {
     tokio::select! {
         biased;
-        () = reply.closed() => {}
+        () = responder.closed() => {}
         result = work => {
-            let _ = reply.send(result);
+            let _ = responder.send(result);
         }
     }
 }

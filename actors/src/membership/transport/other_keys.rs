@@ -9,7 +9,7 @@
 //!
 //! The correct key is the one that peers accept. If this node has no live peers and its current key is
 //! rejected, it sends one encrypted ping with each of its other keys. Only a peer that has the same key can
-//! answer such a ping. Until a peer answers, a configured key is used only for these pings. A key that was
+//! respond to such a ping. Until a peer responds, a configured key is used only for these pings. A key that was
 //! replaced on this node is never tried, because it may have been stolen. For the same reason, a node without a keyring
 //! file tries only the keys that were installed after its start.
 
@@ -21,7 +21,7 @@ use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::stream::StreamKind;
 
 use crate::context::streams::limits::StreamPermit;
-use crate::context::streams::{StreamError, answers_ping};
+use crate::context::streams::{StreamError, responds_to_ping};
 use crate::membership::transport::TransportContext;
 use crate::runtime::{LogLine, Subject, log, logs};
 
@@ -103,5 +103,5 @@ async fn ping_with_key(
     let mut stream = node.connect(addr).await?;
     stream.open_under(StreamKind::Ping, key).await?;
     let seq = 0;
-    answers_ping(&mut stream, seq, NodeId::anybody()).await
+    responds_to_ping(&mut stream, seq, NodeId::anybody()).await
 }

@@ -88,7 +88,7 @@ impl Transport {
         }
     }
 
-    /// Dispatches the messages of a packet, and then answers its pings.
+    /// Dispatches the messages of a packet, and then responds to its pings.
     fn on_packet(&self, packet: &mut [u8], from: SocketAddr) {
         let counters = &self.node.core.counters;
         let byte_counter =
@@ -107,7 +107,7 @@ impl Transport {
         let mut pings = Pings::new();
         let result = self.read_packet(packet, from, &mut pings);
         for (ping, piggyback) in pings {
-            self.answer_ping(&ping, from, piggyback);
+            self.respond_to_ping(&ping, from, piggyback);
         }
 
         if let Err(error) = result {
@@ -115,7 +115,7 @@ impl Transport {
         }
     }
 
-    /// Decrypts a packet, decodes its messages and dispatches them. Collects the pings to answer in `pings`.
+    /// Decrypts a packet, decodes its messages and dispatches them. Collects the pings to respond to in `pings`.
     fn read_packet(&self, packet: &mut [u8], from: SocketAddr, pings: &mut Pings) -> Result<(), WireError> {
         let node = &self.node;
         let wire = node.core.config.wire;
@@ -359,13 +359,13 @@ impl Transport {
         allowance.indirect_ping(request, &view.local().id, is_from_member)?;
         if !is_from_member {
             self.rate_limit_non_member()?;
-            // The request counts as dropped, because FailureDetector only answers it with a nack.
+            // The request counts as dropped, because FailureDetector only responds to it with a nack.
             self.node.core.counters.count_drop(ProbeDropReason::UnknownAsker);
         }
         Ok(())
     }
 
-    /// Counts an answer to a non-member against the rate limit for such answers.
+    /// Counts a response to a non-member against the rate limit for such responses.
     fn rate_limit_non_member(&self) -> Result<(), ProbeDropReason> {
         let is_allowed = self.state.borrow_mut().non_member_limit.take(now());
         if is_allowed { Ok(()) } else { Err(ProbeDropReason::TooManyStrangers) }
@@ -373,7 +373,7 @@ impl Transport {
 
     /// Sends the ack for a ping. Pings are answered here rather than by FailureDetector, so that the measured
     /// round-trip time does not include an extra task switch.
-    fn answer_ping(&self, ping: &Ping, from: SocketAddr, piggyback: Piggyback) {
+    fn respond_to_ping(&self, ping: &Ping, from: SocketAddr, piggyback: Piggyback) {
         let node = &self.node;
         let payload = node.shared.ping_payload().clone();
         let view = node.core.view.borrow();
@@ -404,7 +404,7 @@ impl Transport {
     }
 
     /// Chooses how the ack for `ping` travels. A datagram is answered over UDP, because a peer that has fallen back
-    /// to streams sends datagram pings to test whether UDP works. However, a TCP-only node always answers members
+    /// to streams sends datagram pings to test whether UDP works. However, a TCP-only node always responds to members
     /// over their usual route.
     fn ack_path(&self, ping: &Ping, from: SocketAddr, view: &View) -> Via {
         if !self.is_datagram.get() {

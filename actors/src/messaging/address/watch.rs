@@ -42,7 +42,7 @@ impl PeerMessage for FindEnded {
 }
 
 impl FindEnded {
-    pub(crate) fn answer(self, exposed: &ExposedActors) -> Vec<u64> {
+    pub(crate) fn respond(self, exposed: &ExposedActors) -> Vec<u64> {
         let Self(numbers) = self;
         numbers.into_iter().take(MAX_POLLED).filter(|number| exposed.has_ended(*number)).collect()
     }

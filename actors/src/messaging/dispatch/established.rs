@@ -1,7 +1,7 @@
 //! A built-in request that asks a member whether it has ever been ready. Version 0.1.4 has no join check, so this
 //! request replaces that check if either node has that version.
 //!
-//! Every node answers without a registered handler.
+//! Every node responds without a registered handler.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -9,8 +9,8 @@ use actix::Message;
 use memberlist_protocol::wire::message::Receipt;
 use serde::{Deserialize, Serialize};
 
-use crate::messaging::answers::HandlerResult;
 use crate::messaging::handlers::IncomingMessage;
+use crate::messaging::responses::HandlerResult;
 use crate::public_types::peer_message::PeerMessage;
 use crate::runtime::Core;
 
@@ -23,9 +23,9 @@ impl PeerMessage for IsEstablished {
 }
 
 pub(super) fn respond(core: &Core, request: &mut IncomingMessage<'_>) -> Receipt {
-    if let Some(answer) = request.answer.take() {
+    if let Some(responder) = request.responder.take() {
         let is_established = core.is_established.load(Relaxed);
-        answer.send(HandlerResult::encode(is_established, core.config.max_message_size));
+        responder.send(HandlerResult::encode(is_established, core.config.max_message_size));
     }
     Receipt::Taken
 }

@@ -16,12 +16,12 @@ use memberlist_protocol::wire::tagged_kind;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::messaging::answers::HandlerResult;
 use crate::messaging::context::MessagingContext;
 use crate::messaging::handlers::route::{describe_sender, refuse};
 use crate::messaging::handlers::{IncomingMessage, Payload, UnlinkedMessage};
 use crate::messaging::local::MessagingLocal;
 use crate::messaging::message_bytes::MessageBytes;
+use crate::messaging::responses::HandlerResult;
 use crate::messaging::send_queues::delivery::DeliveryReport;
 use crate::messaging::send_queues::{MessageKind, OutboundMessage};
 use crate::messaging::type_mismatches::Direction;
@@ -29,7 +29,7 @@ use crate::metrics::DropReason;
 use crate::public_types::Sender;
 use crate::public_types::message_type::MessageType;
 use crate::runtime::logs::Subject;
-use crate::runtime::{Core, LogLine, Reply, after, log, logs};
+use crate::runtime::{Core, LogLine, ResponseSender, after, log, logs};
 
 /// The message KIND that is used to request a schema from a peer. The request's payload identifies a message
 /// type by its KIND and type fingerprint. The response is the schema of that type.
@@ -71,7 +71,7 @@ impl MessagingLocal {
             }
         }
 
-        let UnlinkedMessage { bytes, reliable, reply } = message;
+        let UnlinkedMessage { bytes, reliable, responder } = message;
         let mut incoming = IncomingMessage::new(from, kind, Payload::Owned(bytes));
         incoming.reliable = reliable;
         let receipt = match route_to_check {
@@ -79,7 +79,7 @@ impl MessagingLocal {
             Some(route) => (route.deliver)(&route, &self.core, &mut incoming),
             None => self.deliver(incoming),
         };
-        send_receipt(reply, receipt);
+        send_receipt(responder, receipt);
     }
 
     /// Buffers a message whose schema is unknown, and requests the schema from the message's sender. No new
@@ -150,9 +150,10 @@ async fn request_schema(
         }
     }
 
-    let (reply, response) = oneshot::channel();
+    let (responder, response) = oneshot::channel();
     let kind = MessageKind::Ask(HandlerName::of(DESCRIBE), deadline);
-    let request = OutboundMessage::new(kind, wire_kind.as_bytes().into(), DeliveryReport::Ask(Some(reply)));
+    let request =
+        OutboundMessage::new(kind, wire_kind.as_bytes().into(), DeliveryReport::Ask(Some(responder)));
     let link = node.link_to(peer).map_err(|error| error.to_string())?;
     link.send(&node.core, Lane::Urgent, request).map_err(|(error, _report)| error.to_string())?;
 
@@ -163,21 +164,21 @@ async fn request_schema(
     }
 }
 
-/// Answers a peer's request for the schema of a local message type. The request identifies the type by its
+/// Responds to a peer's request for the schema of a local message type. The request identifies the type by its
 /// fingerprint.
 pub(super) fn describe(request: &mut IncomingMessage<'_>) -> Receipt {
     let Some(message_type) = MessageType::with_tagged_kind(&request.bytes) else {
-        return refuse(request.answer.take(), Receipt::NoHandler);
+        return refuse(request.responder.take(), Receipt::NoHandler);
     };
-    if let Some(answer) = request.answer.take() {
-        answer.send(HandlerResult::Reply(message_type.description().into()));
+    if let Some(responder) = request.responder.take() {
+        responder.send(HandlerResult::Response(message_type.description().into()));
     }
     Receipt::Taken
 }
 
 fn refuse_as_undecodable(core: &Core, message: UnlinkedMessage) {
     core.counters.count_drop(DropReason::Undecodable);
-    send_receipt(message.reply, Receipt::Undecodable);
+    send_receipt(message.responder, Receipt::Undecodable);
 }
 
 fn refuse_as_busy(core: &Core, message: UnlinkedMessage) {
@@ -188,14 +189,14 @@ fn refuse_as_busy(core: &Core, message: UnlinkedMessage) {
         warn,
         "message dropped: too many messages wait for the description of their type"
     );
-    send_receipt(message.reply, Receipt::Busy);
+    send_receipt(message.responder, Receipt::Busy);
 }
 
 /// Passes the receipt to the connection over which the message has arrived, if any.
-fn send_receipt(reply: Option<Reply<Receipt>>, receipt: Receipt) {
-    if let Some(reply) = reply {
+fn send_receipt(responder: Option<ResponseSender<Receipt>>, receipt: Receipt) {
+    if let Some(responder) = responder {
         // The connection may have closed.
-        let _ = reply.send(receipt);
+        let _ = responder.send(receipt);
     }
 }
 

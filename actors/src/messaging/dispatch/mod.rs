@@ -29,7 +29,7 @@ const MAX_REGISTERED_EARLY: usize = 1024;
 /// Handles a message for which the application has no handler. Call this only after the pending
 /// registrations have been applied.
 pub(crate) fn without_handler(core: &Core, message: &mut IncomingMessage<'_>) -> Receipt {
-    // The node itself answers two kinds of requests.
+    // The node itself responds to two kinds of requests.
     match message.name.kind {
         DESCRIBE => describe(message),
         IsEstablished::KIND => established::respond(core, message),

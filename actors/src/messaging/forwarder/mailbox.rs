@@ -67,7 +67,7 @@ pub struct Forwarded<M: Message> {
     /// The application's message.
     pub msg: M,
     /// The channel for the result, if the sender waits for it.
-    pub reply: Option<oneshot::Sender<M::Result>>,
+    pub responder: Option<oneshot::Sender<M::Result>>,
     /// The time at which the application sent the message.
     pub sent_at: Instant,
 }
@@ -188,8 +188,8 @@ impl<M: Message + 'static, F: Forward<M>> AnyMailbox for Mailbox<M, F> {
             return;
         }
 
-        let PendingMessage { message, reply, stamp, .. } = pending;
-        let forwarded = Forwarded { msg: message, reply, sent_at: stamp.sent_at };
+        let PendingMessage { message, responder, stamp, .. } = pending;
+        let forwarded = Forwarded { msg: message, responder, sent_at: stamp.sent_at };
         let future = stamp.span.in_scope(|| self.target.forward(forwarded));
         self.waiting = future.map(|future| WaitingMessage { future, stamp });
     }
@@ -200,7 +200,7 @@ impl<M: Message + 'static, F: Forward<M>> AnyMailbox for Mailbox<M, F> {
             // Each iteration checks the newest buffered message, and reads another if that one has expired. All older
             // buffered messages have therefore been checked already.
             if let Some(newest) = self.buffered.back() {
-                let is_request = newest.reply.is_some();
+                let is_request = newest.responder.is_some();
                 if !self.poll_expired(newest.stamp.sent_at, timeout, cx) {
                     return;
                 }

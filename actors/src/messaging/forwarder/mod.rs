@@ -112,12 +112,12 @@ impl Forwarders {
         dropped_by_forwarder.into_iter().sum()
     }
 
-    /// Sends a command to every forwarder, and waits until each of them has responded or dropped the reply channel.
+    /// Sends a command to every forwarder, and waits until each of them has responded or dropped the response channel.
     async fn command_all<T>(&self, command: fn(oneshot::Sender<T>) -> Command) -> Vec<T> {
         let mut pending = Vec::new();
         for forwarder in lock(&self.by_destination).values() {
-            let (reply, response) = oneshot::channel();
-            let _ = forwarder.commands.send(command(reply));
+            let (responder, response) = oneshot::channel();
+            let _ = forwarder.commands.send(command(responder));
             pending.push(response);
         }
         join_all(pending).await.into_iter().flatten().collect()
@@ -243,12 +243,12 @@ impl Forwarder {
             Command::Flush(done) => {
                 self.flushes.push(PendingFlush { last_number: latest_sent(), _done: done });
             }
-            Command::Discard(reply) => {
+            Command::Discard(responder) => {
                 let mut discarded = 0;
                 for (_, mailbox) in &mut self.mailboxes {
                     discarded += mailbox.discard(cx);
                 }
-                let _ = reply.send(discarded);
+                let _ = responder.send(discarded);
             }
         }
     }

@@ -107,13 +107,13 @@ impl<M: Message> Message for Batch<M> {
 impl<M: Message> Batch<M> {
     /// Takes the next call, unless the batch's window has been cancelled.
     #[inline]
-    pub fn next_call(&mut self) -> Option<(Call<M>, CallReply<'_, M::Result>)> {
+    pub fn next_call(&mut self) -> Option<(Call<M>, CallResponder<'_, M::Result>)> {
         if self.window.is_cancelled() {
             return None;
         }
         let call = self.calls.pop_front()?;
-        let reply = CallReply { window: Some(Cow::Borrowed(&self.window)), id: call.id };
-        Some((call, reply))
+        let responder = CallResponder { window: Some(Cow::Borrowed(&self.window)), id: call.id };
+        Some((call, responder))
     }
 }
 
@@ -133,13 +133,13 @@ impl<M: Message> Drop for Batch<M> {
 }
 
 /// Ends a call when it is dropped, so that a panic or a stopping runtime ends the call too.
-pub struct CallReply<'a, R: 'static> {
-    /// `None` once the call has ended, or [`into_owned`](Self::into_owned) has moved it to another reply.
+pub struct CallResponder<'a, R: 'static> {
+    /// `None` once the call has ended, or [`into_owned`](Self::into_owned) has moved it to another response.
     window: Option<Cow<'a, Arc<dyn CallResults<R>>>>,
     id: CallId,
 }
 
-impl<R> CallReply<'_, R> {
+impl<R> CallResponder<'_, R> {
     /// Ends the call with its result.
     #[inline]
     pub fn send(mut self, result: R) {
@@ -148,14 +148,14 @@ impl<R> CallReply<'_, R> {
         }
     }
 
-    /// Returns a reply that can outlive its batch.
-    pub fn into_owned(mut self) -> CallReply<'static, R> {
+    /// Returns a response that can outlive its batch.
+    pub fn into_owned(mut self) -> CallResponder<'static, R> {
         let window = self.window.take().map(|window| Cow::Owned(window.into_owned()));
-        CallReply { window, id: self.id }
+        CallResponder { window, id: self.id }
     }
 }
 
-impl<R> Drop for CallReply<'_, R> {
+impl<R> Drop for CallResponder<'_, R> {
     #[inline]
     fn drop(&mut self) {
         if let Some(window) = &self.window {

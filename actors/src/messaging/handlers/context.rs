@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use super::overload::RequestTimes;
-use crate::messaging::answers::Answer;
+use crate::messaging::responses::PeerResponder;
 use crate::public_types::handler_span::HandlerSpan;
 use crate::runtime::Core;
 use crate::runtime::intake::NestedRequest;
@@ -17,7 +17,7 @@ pub(super) struct MessageContext {
     /// The request's deadline.
     pub(super) deadline: Option<Instant>,
     /// The handle for sending the response, if the message is a request.
-    pub(super) answer: Option<Answer>,
+    pub(super) responder: Option<PeerResponder>,
     pub(super) span: HandlerSpan,
     /// A guard that counts the request as unfinished, if a leaving node has sent it to itself.
     pub(super) nested: Option<NestedRequest>,
@@ -44,7 +44,7 @@ impl MessageContext {
     /// Returns whether something must be sent or released after the message has been handled.
     #[inline]
     pub(super) fn needs_ending(&self) -> bool {
-        self.answer.is_some() || self.span.get().is_some() || self.nested.is_some()
+        self.responder.is_some() || self.span.get().is_some() || self.nested.is_some()
     }
 }
 

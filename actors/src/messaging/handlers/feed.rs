@@ -34,7 +34,7 @@ use super::results::Results;
 use super::target::Target;
 use super::window::RequestWindow;
 use super::woken::ActorThread;
-use crate::messaging::answers::Handled;
+use crate::messaging::responses::Handled;
 use crate::runtime::now;
 use crate::runtime::restarts::report_panic;
 use crate::runtime::tasks::SendTask;

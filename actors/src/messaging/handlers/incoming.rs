@@ -9,7 +9,7 @@ use memberlist_protocol::wire::handler_name::HandlerName;
 
 use super::backpressure::PausedKinds;
 use super::context::MessageContext;
-use crate::messaging::answers::Answer;
+use crate::messaging::responses::PeerResponder;
 use crate::messaging::send_queues::ReceivedTypes;
 use crate::public_types::Sender;
 use crate::public_types::handler_span::HandlerSpan;
@@ -54,7 +54,7 @@ pub(crate) struct IncomingMessage<'a> {
     /// Whether the message arrived over a stream.
     pub(crate) reliable: bool,
     /// The handle for sending the response, if the message is a request.
-    pub(crate) answer: Option<Answer>,
+    pub(crate) responder: Option<PeerResponder>,
     /// The request's deadline.
     pub(crate) deadline: Option<Instant>,
     /// The node's clock at the arrival, once it has been read. Consecutive requests on a connection share one reading.
@@ -75,7 +75,7 @@ impl<'a> IncomingMessage<'a> {
             name: HandlerName::of(kind),
             bytes,
             reliable: true,
-            answer: None,
+            responder: None,
             deadline: None,
             arrival_clock: None,
             paused_kinds: None,
@@ -88,7 +88,7 @@ impl<'a> IncomingMessage<'a> {
     #[inline]
     pub(super) fn span(&self, core: &Core, label: &SpanLabel) -> HandlerSpan {
         let Some(trace) = self.trace else { return HandlerSpan::NONE };
-        let is_request = self.answer.is_some();
+        let is_request = self.responder.is_some();
         core.extract_trace(trace, label, self.from, is_request)
     }
 
@@ -109,7 +109,7 @@ impl<'a> IncomingMessage<'a> {
             size: self.bytes.len() as u32,
             arrival_clock: arrival_clock as u32,
             deadline: self.deadline,
-            answer: self.answer.take(),
+            responder: self.responder.take(),
             span,
             nested,
         }

@@ -40,7 +40,7 @@ impl Load {
     #[inline]
     pub(super) fn add(&mut self, message: &MessageContext) {
         self.count += 1;
-        self.one_way_count += usize::from(message.answer.is_none());
+        self.one_way_count += usize::from(message.responder.is_none());
         self.bytes += message.size();
     }
 

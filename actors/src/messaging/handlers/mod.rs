@@ -47,7 +47,7 @@ mod window;
 mod woken;
 
 pub(crate) use self::backpressure::PausedKinds;
-pub use self::calls::{Batch, Call, CallReply};
+pub use self::calls::{Batch, Call, CallResponder};
 pub(crate) use self::deadline::Deadline;
 pub use self::gate::FlowGate;
 pub(crate) use self::incoming::{IncomingMessage, Payload};

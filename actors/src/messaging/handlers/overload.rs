@@ -1,8 +1,8 @@
 //! Decides which waiting requests to drop while their handler is overloaded.
 //!
 //! Under a lasting overload, the oldest request in a queue is always about to expire. A handler that took that
-//! request would be busy all the time, and answer nothing in time. After a request has expired, the handler therefore
-//! counts as overloaded for a while, and a request may then spend only half of its timeout in the queue.
+//! request would be busy all the time, and respond to nothing in time. After a request has expired, the handler
+//! therefore counts as overloaded for a while, and a request may then spend only half of its timeout in the queue.
 
 use std::time::{Duration, Instant};
 

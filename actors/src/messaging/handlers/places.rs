@@ -28,7 +28,7 @@ use super::calls::{CallId, CallResults};
 use super::context::{MessageContext, drop_all};
 use super::deadline::{self, TIMER_RESOLUTION, is_late};
 use super::woken::{GROUP_SIZE, PlaceWaker, WokenPlaces, set_bits};
-use crate::messaging::answers::Handled;
+use crate::messaging::responses::Handled;
 use crate::runtime::now;
 
 /// The number of groups that an idle window keeps. A busy handler has two batches in flight.

@@ -22,7 +22,7 @@ use super::places::SharedPlaces;
 use super::progress::HandlerProgress;
 use super::target::Target;
 use super::wakeups::FeedWaker;
-use crate::messaging::answers::Handled;
+use crate::messaging::responses::Handled;
 use crate::metrics::DropReason;
 use crate::public_types::Sender;
 use crate::runtime::closing_handler::ClosedQueue;

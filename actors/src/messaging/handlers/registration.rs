@@ -29,7 +29,7 @@ use super::route::{
 };
 use super::target::Target;
 use super::uploads::UploadRoute;
-use crate::messaging::answers::Handled;
+use crate::messaging::responses::Handled;
 use crate::public_types::UserBytes;
 use crate::public_types::handler_span::HandlerSpan;
 use crate::public_types::message_type::MessageType;
@@ -208,7 +208,7 @@ impl HandlerRegistration {
         Self::new(handler_number, register)
     }
 
-    /// Creates a registration for a function that answers requests on the thread that has read them.
+    /// Creates a registration for a function that responds to requests on the thread that has read them.
     pub(crate) fn responder<M: PeerMessage>(
         subscription_id: u64,
         handler_number: u64,

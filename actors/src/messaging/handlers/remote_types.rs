@@ -12,7 +12,7 @@ use memberlist_protocol::wire::message::Receipt;
 use memberlist_protocol::wire::schema::MAX_SCHEMA;
 
 use crate::public_types::message_type::MessageType;
-use crate::runtime::Reply;
+use crate::runtime::ResponseSender;
 
 /// Maximum number of schemas that are being fetched concurrently.
 const MAX_LOOKUPS: usize = 256;
@@ -37,8 +37,8 @@ pub(crate) struct UnlinkedMessage {
     pub(crate) bytes: Bytes,
     /// Whether the message arrived over a stream.
     pub(crate) reliable: bool,
-    /// The reply channel for the delivery receipt, if the sender is waiting for a receipt.
-    pub(crate) reply: Option<Reply<Receipt>>,
+    /// The response channel for the delivery receipt, if the sender is waiting for a receipt.
+    pub(crate) responder: Option<ResponseSender<Receipt>>,
 }
 
 impl UnlinkedMessage {

@@ -27,7 +27,7 @@ const BYTES_PER_DOUBLING: usize = 32 << 20;
 /// If a batch takes this long, the handler may be one that blocks its thread.
 const SLOW_BATCH_THRESHOLD: Duration = Duration::from_millis(5);
 
-/// Drops the requests that the handler would not answer in time.
+/// Drops the requests that the handler would not respond to in time.
 #[derive(Default)]
 pub(super) struct Shedding {
     pub(super) overload: Overload,

@@ -14,7 +14,7 @@ use super::places::Failure;
 use super::queue::{HandlerQueue, MessageQueue};
 use super::request_policy::{MAX_BATCH_SIZE, Shedding};
 use super::ticker::Ticker;
-use crate::messaging::answers::{Handled, ResponseState, WaitingResponse};
+use crate::messaging::responses::{Handled, ResponseState, WaitingResponse};
 use crate::metrics::DropReason;
 use crate::runtime::{LogLine, now};
 use crate::supervisor::catch;
@@ -68,14 +68,14 @@ impl<T: Handled> Results<T> {
             Ok(result) => result,
             Err(failure) => return self.fail(request, failure),
         };
-        let Some(answer) = request.answer else {
+        let Some(responder) = request.responder else {
             // The result's `Drop` is application code, which may panic.
             let _ = catch(|| drop(result));
             return;
         };
 
         let response = T::encode_result(result, self.queue.core.config.max_message_size);
-        if let Some(waiting) = answer.send_until(response, request.deadline) {
+        if let Some(waiting) = responder.send_until(response, request.deadline) {
             if waiting.state() == ResponseState::Waiting {
                 self.waiting_count += 1;
             }
@@ -120,8 +120,8 @@ impl<T: Handled> Results<T> {
 
     /// Drops an expired request. The caller times out, because the wire has no refusal for an accepted request.
     fn report_expired(&self, request: MessageContext) {
-        if let Some(answer) = request.answer {
-            answer.discard();
+        if let Some(responder) = request.responder {
+            responder.discard();
         }
 
         self.queue.core.counters.count_drop(DropReason::Expired);

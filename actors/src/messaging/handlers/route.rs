@@ -25,7 +25,7 @@ use super::deadline::is_late;
 use super::gate::FlowGate;
 use super::incoming::IncomingMessage;
 use super::queue::{HandlerQueue, MessageQueue, QueuedMessage};
-use crate::messaging::answers::{Answer, Handled, HandlerResult};
+use crate::messaging::responses::{Handled, HandlerResult, PeerResponder};
 use crate::metrics::DropReason;
 use crate::public_types::Sender;
 use crate::public_types::handler_span::HandlerSpan;
@@ -124,12 +124,12 @@ where
         let can_pause = incoming.paused_kinds.is_some();
         if !queue.has_room(incoming.bytes.len(), can_pause) {
             queue.report_full();
-            return refuse(incoming.answer.take(), Receipt::Busy);
+            return refuse(incoming.responder.take(), Receipt::Busy);
         }
-        let is_request = incoming.answer.is_some();
+        let is_request = incoming.responder.is_some();
         let Some(Accepted { arrival, nested }) = queue.accept(incoming.from, is_request) else {
             // This node is leaving.
-            return refuse(incoming.answer.take(), Receipt::Busy);
+            return refuse(incoming.responder.take(), Receipt::Busy);
         };
 
         let decoded = decode_and_handle(core, &route.message_type, incoming.from, &incoming.bytes, |msg| {
@@ -139,7 +139,7 @@ where
         let Some((msg, span)) = decoded else {
             // A leave waits until each accepted message has been reported as finished.
             queue.finish(1);
-            return refuse(incoming.answer.take(), Receipt::Undecodable);
+            return refuse(incoming.responder.take(), Receipt::Undecodable);
         };
 
         let context = incoming.take_context(core, span, nested);
@@ -155,7 +155,7 @@ where
                 // The message's `Drop` is application code, which may panic.
                 let _ = catch(|| drop(msg));
                 core.counters.count_drop(DropReason::NoHandler);
-                refuse(context.answer, Receipt::NoHandler)
+                refuse(context.responder, Receipt::NoHandler)
             }
         }
     })
@@ -182,14 +182,14 @@ pub(super) fn deliver_to_forwarder<M: PeerMessage<Result = ()>>(
             recipients.are_behind.store(!are_keeping_up, Relaxed);
         });
         if forwarded.is_none() {
-            return refuse(incoming.answer.take(), Receipt::Undecodable);
+            return refuse(incoming.responder.take(), Receipt::Undecodable);
         }
 
         if route.gate().is_some_and(FlowGate::is_closed) {
             pause_sender(incoming.paused_kinds, route.name);
         }
-        if let Some(answer) = incoming.answer.take() {
-            answer.send(HandlerResult::of::<M>((), core.config.max_message_size));
+        if let Some(responder) = incoming.responder.take() {
+            responder.send(HandlerResult::of::<M>((), core.config.max_message_size));
         }
         Receipt::Taken
     })
@@ -210,10 +210,10 @@ pub(super) fn deliver_to_responder<M: PeerMessage>(
         let Some(result) =
             decode_and_handle(core, &route.message_type, incoming.from, &incoming.bytes, &respond)
         else {
-            return refuse(incoming.answer.take(), Receipt::Undecodable);
+            return refuse(incoming.responder.take(), Receipt::Undecodable);
         };
-        if let Some(answer) = incoming.answer.take() {
-            answer.send(HandlerResult::of::<M>(result, core.config.max_message_size));
+        if let Some(responder) = incoming.responder.take() {
+            responder.send(HandlerResult::of::<M>(result, core.config.max_message_size));
         }
         Receipt::Taken
     })
@@ -227,8 +227,8 @@ fn is_expired(incoming: &IncomingMessage<'_>) -> bool {
 /// Accepts a request that has expired, and drops it without a response. Its caller times out.
 fn drop_expired(core: &Core, incoming: &mut IncomingMessage<'_>) -> Receipt {
     core.counters.count_drop(DropReason::Expired);
-    if let Some(answer) = incoming.answer.take() {
-        answer.discard();
+    if let Some(responder) = incoming.responder.take() {
+        responder.discard();
     }
     Receipt::Taken
 }
@@ -314,14 +314,14 @@ pub(super) fn pause_sender(paused_kinds: Option<&PausedKinds>, name: HandlerName
 /// Rejects a message for which no handler is registered, and counts the rejection in the metrics.
 pub(crate) fn refuse_unserved(core: &Core, incoming: &mut IncomingMessage<'_>) -> Receipt {
     core.counters.count_drop(DropReason::NoHandler);
-    refuse(incoming.answer.take(), Receipt::NoHandler)
+    refuse(incoming.responder.take(), Receipt::NoHandler)
 }
 
 /// Rejects a message and returns `receipt` unchanged. If the message is a request, its response handle is
 /// discarded, because the receipt already tells the sender the outcome.
-pub(crate) fn refuse(answer: Option<Answer>, receipt: Receipt) -> Receipt {
-    if let Some(answer) = answer {
-        answer.discard();
+pub(crate) fn refuse(responder: Option<PeerResponder>, receipt: Receipt) -> Receipt {
+    if let Some(responder) = responder {
+        responder.discard();
     }
     receipt
 }

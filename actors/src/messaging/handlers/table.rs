@@ -123,7 +123,7 @@ impl Routes {
     /// handler accepts it.
     fn deliver_untyped(&self, core: &Core, incoming: &mut IncomingMessage<'_>) -> Receipt {
         // Requests must be typed.
-        let is_request = incoming.answer.is_some();
+        let is_request = incoming.responder.is_some();
         if is_request {
             return refuse_unserved(core, incoming);
         }
@@ -186,7 +186,7 @@ impl FoundHandler<'_> {
         };
 
         let sender_and_handler = (incoming.from, incoming.name);
-        let is_request = incoming.answer.is_some();
+        let is_request = incoming.responder.is_some();
         let is_compatible = incoming.types.is_none_or(|types| {
             types.accepts(
                 core,
@@ -199,7 +199,7 @@ impl FoundHandler<'_> {
         });
         if !is_compatible {
             core.counters.count_drop(DropReason::Undecodable);
-            return Some(refuse(incoming.answer.take(), Receipt::Undecodable));
+            return Some(refuse(incoming.responder.take(), Receipt::Undecodable));
         }
 
         Some((route.deliver)(route, core, incoming))

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use super::label::HandlerLabel;
 use super::owner::HandlerOwner;
 use super::route::decode_and_handle;
-use crate::messaging::answers::HandlerResult;
+use crate::messaging::responses::HandlerResult;
 use crate::metrics::DropReason;
 use crate::public_types::Sender;
 use crate::public_types::message_type::MessageType;

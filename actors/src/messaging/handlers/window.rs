@@ -15,7 +15,7 @@ use super::context::MessageContext;
 use super::places::{Failure, Places, SharedPlaces};
 use super::target::Target;
 use super::woken::GROUP_SIZE;
-use crate::messaging::answers::Handled;
+use crate::messaging::responses::Handled;
 
 /// The requests that are in flight to one actor. Each request is stored with its context, which is returned when
 /// the request completes.

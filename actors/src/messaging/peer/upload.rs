@@ -91,14 +91,14 @@ impl Peer {
         }
 
         let (piece_sender, piece_receiver) = mpsc::channel(MAX_BUFFERED_CHUNKS);
-        let (reply, response) = oneshot::channel();
+        let (responder, response) = oneshot::channel();
         let upload = OutboundUpload {
             to: self.id.clone(),
             handler: HandlerName { kind: M::KIND, number },
             message_type: MessageType::of::<M>(),
             head,
             pieces: piece_receiver,
-            reply,
+            responder,
         };
         self.node.shared.mailboxes.transport.command(ToTransport::Upload(upload))?;
         Ok(UploadChannels { pieces: piece_sender, response })

@@ -31,8 +31,8 @@ const MAX_COPIED_PAYLOAD: usize = 4 * 1024;
 /// Maximum number of slices per vectored write.
 const MAX_WRITE_SLICES: usize = 64;
 
-/// Maximum length of a frame header, in bytes. Answer frames have the longest header: the frame's type, its sequence
-/// number, the lane and the sequence number of the request, and the kind of the answer.
+/// Maximum length of a frame header, in bytes. Response frames have the longest header: the frame's type, its sequence
+/// number, the lane and the sequence number of the request, and the kind of the response.
 const MAX_HEADER_LEN: usize = 1 + 8 + 1 + 8 + 1;
 
 /// Frames waiting to be written. Small payloads are copied into one buffer, and large payloads are

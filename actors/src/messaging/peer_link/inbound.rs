@@ -1,4 +1,4 @@
-//! The receiver's state for each link: the messages received from the peer and the answers queued for it.
+//! The receiver's state for each link: the messages received from the peer and the responses queued for it.
 //! This state outlives connections.
 
 use std::cell::Cell;
@@ -14,8 +14,8 @@ use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::link::{DeliveryMode, MessageFrame, TraceFrame};
 use tokio::sync::Notify;
 
-use super::answer_box::AnswerBox;
 use super::connection::reconnect_window;
+use super::response_box::ResponseBox;
 use crate::context::streams::StreamError;
 use crate::messaging::handlers::PausedKinds;
 use crate::messaging::handlers::{IncomingMessage, Payload};
@@ -43,7 +43,7 @@ pub(super) struct Inbound {
 /// connection's handshake therefore never sees a delivered message as missing.
 pub(super) struct InboundState {
     pub(super) receiver: LinkReceiver,
-    pub(super) answers: Arc<AnswerBox>,
+    pub(super) responses: Arc<ResponseBox>,
     pub(super) paused_kinds: PausedKinds,
     /// Number of connections from the peer that are currently open.
     pub(super) open_connections: usize,
@@ -55,7 +55,7 @@ impl Inbound {
     fn new(core: &Arc<Core>, peer: &NodeId) -> Arc<Self> {
         let state = InboundState {
             receiver: LinkReceiver::default(),
-            answers: AnswerBox::new(core, peer),
+            responses: ResponseBox::new(core, peer),
             paused_kinds: PausedKinds::default(),
             open_connections: 0,
             closed_at: None,
@@ -123,7 +123,7 @@ impl InboundConnection {
     pub(super) fn message<'a>(
         &'a self,
         core: &Core,
-        answers: &Arc<AnswerBox>,
+        responses: &Arc<ResponseBox>,
         paused_kinds: &'a PausedKinds,
         frame: &MessageFrame<'_>,
         name: HandlerName<'a>,
@@ -133,13 +133,13 @@ impl InboundConnection {
             return None;
         }
 
-        let (answer, deadline) = answers.begin_request(core, frame).unzip();
+        let (responder, deadline) = responses.begin_request(core, frame).unzip();
         Some(IncomingMessage {
             from: &self.from,
             name,
             bytes,
             reliable: true,
-            answer,
+            responder,
             deadline,
             arrival_clock: None,
             paused_kinds: self.can_pause.then_some(paused_kinds),
@@ -211,9 +211,14 @@ impl Inbounds {
     pub(crate) fn watch_responses<'a>(&self, core: &'a Core) -> impl FnMut() -> bool + use<'a> {
         let mut awaited = Vec::new();
         for (key, inbound) in lock(&self.links).iter() {
-            let answers = inbound.lock().answers.clone();
-            let end = answers.unacknowledged().end;
-            awaited.push(AwaitedResponses { peer: key.peer.clone(), inbound: inbound.clone(), answers, end });
+            let responses = inbound.lock().responses.clone();
+            let end = responses.unacknowledged().end;
+            awaited.push(AwaitedResponses {
+                peer: key.peer.clone(),
+                inbound: inbound.clone(),
+                responses,
+                end,
+            });
         }
 
         move || {
@@ -241,7 +246,7 @@ struct AwaitedResponses {
     peer: NodeId,
     inbound: Arc<Inbound>,
     /// The responses of the link that was current when the wait began.
-    answers: Arc<AnswerBox>,
+    responses: Arc<ResponseBox>,
     /// The sequence number that follows the last awaited response.
     end: u64,
 }
@@ -252,12 +257,12 @@ impl AwaitedResponses {
         let state = self.inbound.lock();
         let may_be_connected = state.closed_at.is_none_or(|closed_at| now() < closed_at + RECONNECT_TIMEOUT);
         // When the peer starts a new link, the responses of its old link are replaced, and are never acknowledged.
-        let is_same_link = Arc::ptr_eq(&self.answers, &state.answers);
+        let is_same_link = Arc::ptr_eq(&self.responses, &state.responses);
         if !may_be_connected || !is_same_link {
             return false;
         }
 
-        let unacknowledged = self.answers.unacknowledged();
+        let unacknowledged = self.responses.unacknowledged();
         !unacknowledged.is_empty() && unacknowledged.start < self.end && is_reachable(core, &self.peer)
     }
 }

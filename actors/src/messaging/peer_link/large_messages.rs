@@ -168,7 +168,7 @@ async fn read_acknowledgement(
     types: &SentTypes,
 ) -> Result<(), StreamError> {
     loop {
-        let frame = stream.read_answer(MAX_SCHEMA + MAX_AROUND).await?;
+        let frame = stream.read_response(MAX_SCHEMA + MAX_AROUND).await?;
         if let Some(Ok(FlowControl::Pause(kind))) = FlowControl::read(&frame) {
             link.pause_unless_resumed(kind, now());
             continue;
@@ -242,7 +242,8 @@ async fn receive_message(
     let handler_receipt = {
         let state = inbound.lock();
         let bytes = Payload::Owned(payload.clone());
-        let message = connection.message(&node.core, &state.answers, &state.paused_kinds, frame, name, bytes);
+        let message =
+            connection.message(&node.core, &state.responses, &state.paused_kinds, frame, name, bytes);
         message.map(|message| node.local_messaging.deliver(message))
     };
     let receipt = match handler_receipt {
@@ -266,9 +267,9 @@ async fn deliver_broadcast(node: &LinkContext, mut payload: Bytes) -> Result<Rec
     let PayloadAddress::Broadcast { origin, id, kind } = address else { return Err(WireError::Kind.into()) };
     let broadcast = UserBroadcast { origin, id, kind, bytes: payload.split_off(address_len) };
 
-    let (reply, receipt) = oneshot::channel();
-    match node.shared.mailboxes.delegates.command(ToDelegates::Deliver { broadcast, reply }) {
-        // Without a reply, it is unknown whether a handler received the broadcast.
+    let (responder, receipt) = oneshot::channel();
+    match node.shared.mailboxes.delegates.command(ToDelegates::Deliver { broadcast, responder }) {
+        // Without a response, it is unknown whether a handler received the broadcast.
         Ok(()) => receipt.await.map_err(|_| StreamError::Unserved),
         Err(InboxRefusal::Busy) => {
             node.core.counters.count_drop(DropReason::InboxControl);

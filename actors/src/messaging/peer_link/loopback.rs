@@ -13,14 +13,14 @@ use memberlist_protocol::wire::link::{FlowControl, TypeFrame};
 use memberlist_protocol::wire::message::{MAX_KIND, Receipt};
 use tokio::time::timeout_at;
 
-use super::answer_box::{pack_request_id, unpack_request_id};
 use super::connection::{IDLE_TIMEOUT, KEEPALIVE_INTERVAL};
 use super::inbound::{Inbound, InboundKey};
+use super::response_box::{pack_request_id, unpack_request_id};
 use crate::context::streams::StreamError;
-use crate::messaging::answers::{Answer, AnswerSink, HandlerResult};
 use crate::messaging::handlers::{IncomingMessage, Payload};
 use crate::messaging::message_bytes::MessageBytes;
 use crate::messaging::peer_link::LinkContext;
+use crate::messaging::responses::{HandlerResult, PeerResponder, ResponseSink};
 use crate::messaging::send_queues::message::{MessageKind, assumed_welcome};
 use crate::messaging::send_queues::peer_queue::Link;
 use crate::messaging::send_queues::types::{ReceivedTypes, SentTypes};
@@ -82,7 +82,7 @@ struct Loopback<'a> {
     link: &'a Arc<Link>,
     carrier: Carrier,
     from: Sender,
-    answers: Arc<LoopbackAnswers>,
+    responses: Arc<LoopbackResponses>,
     /// The receive-side state, which the link's main and bulk connections share.
     inbound: Arc<Inbound>,
     /// The message types whose schemas the sending side has passed to the receiving side.
@@ -113,7 +113,7 @@ impl<'a> Loopback<'a> {
             link,
             carrier,
             from: Sender::Member(link.peer.clone()),
-            answers: Arc::new(LoopbackAnswers { link: link.clone(), core: node.core.clone() }),
+            responses: Arc::new(LoopbackResponses { link: link.clone(), core: node.core.clone() }),
             inbound,
             sent_types: RefCell::new(SentTypes::new(sends_schemas)),
             received_types: ReceivedTypes::default(),
@@ -175,12 +175,12 @@ impl<'a> Loopback<'a> {
     }
 
     fn deliver(&self, message: &TakenMessage) -> Receipt {
-        let (name, answer, deadline) = match message.kind {
+        let (name, responder, deadline) = match message.kind {
             MessageKind::Tell(name) => (name, None, None),
             MessageKind::Ask(name, deadline) => {
                 let request_id = pack_request_id(message.lane, message.number);
-                let answer = Answer::new(self.answers.clone(), request_id);
-                (name, Some(answer), Some(deadline))
+                let responder = PeerResponder::new(self.responses.clone(), request_id);
+                (name, Some(responder), Some(deadline))
             }
             // Broadcasts are sent to other nodes only.
             MessageKind::Broadcast => return Receipt::Undecodable,
@@ -200,7 +200,7 @@ impl<'a> Loopback<'a> {
             name,
             bytes,
             reliable: true,
-            answer,
+            responder,
             deadline,
             arrival_clock: None,
             paused_kinds: Some(&inbound.paused_kinds),
@@ -235,13 +235,13 @@ impl<'a> Loopback<'a> {
 }
 
 /// Passes the responses of local handlers directly to the requests that this node sent to itself.
-struct LoopbackAnswers {
+struct LoopbackResponses {
     link: Arc<Link>,
     core: Arc<Core>,
 }
 
-impl AnswerSink for LoopbackAnswers {
-    fn answer(&self, request_id: u64, result: HandlerResult, _deadline: Option<Instant>) -> Option<u64> {
+impl ResponseSink for LoopbackResponses {
+    fn respond(&self, request_id: u64, result: HandlerResult, _deadline: Option<Instant>) -> Option<u64> {
         result.report_if_unfit(&self.core, &self.link.peer);
         let (kind, bytes) = result.split();
         self.link.receive_local_response(&self.core, unpack_request_id(request_id), kind, bytes);

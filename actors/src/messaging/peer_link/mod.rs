@@ -36,7 +36,6 @@ use crate::public_types::{Cause, LinkEvent};
 use crate::runtime::{Core, Timer, Wakeup, Wakeups, now};
 use crate::supervisor::Child;
 
-mod answer_box;
 mod buffers;
 mod connection;
 mod delayed_ack;
@@ -47,6 +46,7 @@ mod loopback;
 mod migration;
 mod outbound;
 mod receiving;
+mod response_box;
 mod sending;
 mod series;
 mod serving;

@@ -136,7 +136,7 @@ async fn connect_and_transfer(
     let hello_sent_at = now();
     let hello = link.next_hello(carrier, &node.core);
     stream.write(&[&codec::encode_hello(&hello)]).await?;
-    let response = codec::decode_welcome(&stream.read_answer(MAX_WELCOME).await?)?;
+    let response = codec::decode_welcome(&stream.read_response(MAX_WELCOME).await?)?;
     drop(dial_permit);
     let welcome = response.map_err(StreamError::Refused)?;
 
@@ -173,7 +173,7 @@ async fn dial_peer(
 
 /// Reads the reading of the peer's clock that follows its welcome.
 async fn read_clock(stream: &mut FramedStream<'_>) -> Result<u64, StreamError> {
-    let frame = stream.read_answer(frames::MAX_AROUND).await?;
+    let frame = stream.read_response(frames::MAX_AROUND).await?;
     match ClockFrame::read(&frame).transpose()? {
         Some(ClockFrame::Now(reading)) => Ok(reading),
         _ => Err(WireError::Kind.into()),
@@ -224,7 +224,7 @@ async fn transfer(
 /// Returns the limits for the frames that the sending end of a main connection reads.
 fn frame_limits(config: &Config) -> FrameLimits {
     let usual_payload = Limits::of(config).over(Carrier::Main).max(MAX_SCHEMA);
-    // The largest frame is an answer, or an ack that lists the maximum number of refusals.
+    // The largest frame is a response, or an ack that lists the maximum number of refusals.
     let max_payload = config.max_message_size.max(MAX_WELCOME);
     FrameLimits { usual_len: usual_payload + frames::MAX_AROUND, max_len: max_payload + frames::MAX_AROUND }
 }

@@ -160,7 +160,7 @@ impl LinkEnd for ReceivingEnd {
             state.paused_kinds.send_changes(&*self.handlers, cx.waker(), |frame| frame.write(out.frames()));
         self.flow_control_due = flow_control_due.map(Instant::from_std);
 
-        let has_responses = state.answers.write_queued(cx.waker(), out);
+        let has_responses = state.responses.write_queued(cx.waker(), out);
 
         // The delayed acknowledgement joins any responses or urgent acknowledgement, with which it shares a packet.
         let is_ack_urgent = std::mem::take(&mut self.is_ack_urgent);
@@ -174,7 +174,7 @@ impl LinkEnd for ReceivingEnd {
     }
 
     fn on_partial_write(&mut self) {
-        self.inbound.lock().answers.note_progress();
+        self.inbound.lock().responses.note_progress();
     }
 
     fn next_due(&self) -> Option<Instant> {
@@ -201,7 +201,7 @@ impl LinkEnd for ReceivingEnd {
     }
 
     fn on_silence(&mut self, silences: u32, _: &mut WriteBuffer) -> Result<(), StreamError> {
-        let is_idle = self.inbound.lock().answers.is_empty();
+        let is_idle = self.inbound.lock().responses.is_empty();
         let last_refused = *lock(&self.capacity.last_refused);
         let is_at_link_limit = last_refused
             .is_some_and(|refused_at| now().saturating_duration_since(refused_at) <= KEEPALIVE_INTERVAL);
@@ -250,11 +250,11 @@ impl ReceivingEnd {
     #[inline]
     fn on_responses_acknowledged(&self, next_number: u64) -> Result<(), StreamError> {
         let state = self.inbound.lock();
-        // The answer queue may belong to a newer link.
+        // The response queue may belong to a newer link.
         if !state.receiver.is_current(self.connection.id) {
             return Err(StreamError::Unserved);
         }
-        Ok(state.answers.on_acknowledged(next_number)?)
+        Ok(state.responses.on_acknowledged(next_number)?)
     }
 
     fn write_pong(&self, token: u64, out: &mut WriteBuffer) {

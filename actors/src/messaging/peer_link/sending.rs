@@ -32,8 +32,8 @@ use crate::messaging::send_queues::peer_queue::Link;
 use crate::messaging::send_queues::types::SentTypes;
 use crate::runtime::{Core, now};
 
-/// Maximum size of the peer's reply in the link handshake (the welcome), in bytes. The limit is large because
-/// the reply lists the sequence numbers of the messages that the peer has rejected.
+/// Maximum size of the peer's response in the link handshake (the welcome), in bytes. The limit is large because
+/// the response lists the sequence numbers of the messages that the peer has rejected.
 pub(super) const MAX_WELCOME: usize = 256 * 1024;
 
 /// Interval at which an active connection requests a new reading of the peer's clock.
@@ -73,7 +73,7 @@ pub(super) struct SendingEnd {
     resending_since: Option<Instant>,
 }
 
-/// A ping that the peer has not answered yet.
+/// A ping to which the peer has not responded yet.
 struct PendingPing {
     token: u64,
     sent_at: Instant,

@@ -48,10 +48,11 @@ impl Series<'_> {
         frames: &mut BufferedFrames<'f>,
     ) -> Option<DeliveredSeries> {
         let Self { core, connection, state, affinity, name, has_applied_registrations } = self;
-        let InboundState { receiver, answers, paused_kinds, .. } = state;
+        let InboundState { receiver, responses, paused_kinds, .. } = state;
 
         let payload = Payload::Borrowed(first.payload);
-        let Some(message) = &mut connection.message(core, answers, paused_kinds, first, name, payload) else {
+        let Some(message) = &mut connection.message(core, responses, paused_kinds, first, name, payload)
+        else {
             // The message is a broadcast, which is valid only on the bulk connection.
             let receipt = Receipt::Undecodable;
             core.counters.count_drop(DropReason::Undecodable);
@@ -75,8 +76,8 @@ impl Series<'_> {
             && is_same_series(first, &next)
         {
             message.bytes = Payload::Borrowed(next.payload);
-            if let Some((answer, deadline)) = answers.begin_request(core, &next) {
-                message.answer = Some(answer);
+            if let Some((responder, deadline)) = responses.begin_request(core, &next) {
+                message.responder = Some(responder);
                 message.deadline = Some(deadline);
             }
 
@@ -124,7 +125,7 @@ fn is_same_series(first: &MessageFrame<'_>, next: &MessageFrame<'_>) -> bool {
 
 /// Prepares a message to be read again. It then gets a new handle for its response.
 fn postpone(message: &mut IncomingMessage<'_>) {
-    if let Some(answer) = message.answer.take() {
-        answer.discard();
+    if let Some(responder) = message.responder.take() {
+        responder.discard();
     }
 }

@@ -18,10 +18,10 @@ use memberlist_protocol::wire::schema::MAX_SCHEMA;
 use memberlist_protocol::wire::state::Refusal;
 use tokio::time::timeout;
 
-use super::answer_box::AnswerBox;
 use super::buffers::FrameLimits;
 use super::inbound::{Inbound, InboundConnection, InboundKey};
 use super::receiving::ReceivingEnd;
+use super::response_box::ResponseBox;
 use crate::context::streams::limits::{StreamPermit, StreamUse};
 use crate::context::streams::{FramedStream, StreamError};
 use crate::messaging::peer_link::{LinkContext, large_messages, migration};
@@ -205,10 +205,10 @@ fn begin_connection(core: &Arc<Core>, inbound: &Inbound, hello: &Hello) -> Resul
     inbound.connection_replaced.notify_waiters();
 
     if is_new_link {
-        state.answers = AnswerBox::new(core, &hello.from);
+        state.responses = ResponseBox::new(core, &hello.from);
     }
     if hello.carrier == Carrier::Main {
-        state.answers.begin_connection(hello).map_err(|_| Refusal::Overtaken)?;
+        state.responses.begin_connection(hello).map_err(|_| Refusal::Overtaken)?;
         state.paused_kinds.mark_unsent();
     }
     Ok(Welcome { lanes, limits: Limits::of(&core.config) })

@@ -8,18 +8,18 @@ use memberlist_protocol::internal::{ignore_poison, lock};
 use crate::messaging::message_bytes::MessageBytes;
 use crate::messaging::outcome::OutcomeSender;
 use crate::public_types::{AskError, Cause, NotSent};
-use crate::runtime::Reply;
+use crate::runtime::ResponseSender;
 
 /// Specifies where the delivery outcome of one message is reported. If this value is dropped before an
 /// outcome is reported, the sender is told that the message was lost.
 pub(crate) enum DeliveryReport {
-    /// The message is one-way, and its outcome is reported to the sender through this reply channel.
+    /// The message is one-way, and its outcome is reported to the sender through this response channel.
     One(OutcomeSender),
     /// Like `One`, for a message whose loss the library repairs or reports elsewhere, and which is never logged.
     Unlogged(OutcomeSender),
-    /// The message is a request. A delivery failure is reported to the caller through this reply channel.
+    /// The message is a request. A delivery failure is reported to the caller through this response channel.
     /// When the link assigns a sequence number to the request, it takes the channel out of this variant.
-    Ask(Option<Reply<Result<MessageBytes, AskError>>>),
+    Ask(Option<ResponseSender<Result<MessageBytes, AskError>>>),
     /// The outcome contributes to the combined result of a large broadcast, which is sent to each peer separately.
     Part(FanoutPart),
     /// The outcome is not reported to a caller. If the message is lost, the loss is logged.
@@ -32,12 +32,12 @@ impl DeliveryReport {
     #[inline]
     pub(crate) fn end(self, outcome: Result<(), NotSent>) {
         match self {
-            Self::One(reply) | Self::Unlogged(reply) => reply.send(outcome),
-            Self::Ask(reply) => {
-                if let Some(reply) = reply
+            Self::One(responder) | Self::Unlogged(responder) => responder.send(outcome),
+            Self::Ask(responder) => {
+                if let Some(responder) = responder
                     && let Err(not_sent) = outcome
                 {
-                    let _ = reply.send(Err(AskError::NotSent(not_sent)));
+                    let _ = responder.send(Err(AskError::NotSent(not_sent)));
                 }
             }
             Self::Part(part) => part.end(outcome),
@@ -53,7 +53,7 @@ impl DeliveryReport {
         if matches!(self, Self::Part(_)) { 0 } else { len }
     }
 
-    /// Returns whether this is a request that has not been written yet, and therefore still has its reply channel.
+    /// Returns whether this is a request that has not been written yet, and therefore still has its response channel.
     pub(crate) fn is_unsent_request(&self) -> bool {
         matches!(self, Self::Ask(Some(_)))
     }
@@ -62,7 +62,7 @@ impl DeliveryReport {
     pub(crate) fn is_cancelled(&self) -> bool {
         match self {
             Self::One(_) | Self::Unlogged(_) | Self::Log => false,
-            Self::Ask(reply) => reply.as_ref().is_some_and(Reply::is_closed),
+            Self::Ask(responder) => responder.as_ref().is_some_and(ResponseSender::is_closed),
             Self::Part(part) => part.fanout.is_cancelled(),
         }
     }
@@ -102,18 +102,18 @@ pub(crate) struct BroadcastFanout {
     pub(crate) len: usize,
     is_cancelled: AtomicBool,
     /// `None` once the result has been reported.
-    reply: Mutex<Option<Reply<Result<(), NotSent>>>>,
+    responder: Mutex<Option<ResponseSender<Result<(), NotSent>>>>,
 }
 
 impl BroadcastFanout {
     /// Creates the tracker for a broadcast of `len` bytes that is sent to each member separately. The
-    /// combined result is sent to `reply`.
-    pub(crate) fn new(len: usize, reply: Reply<Result<(), NotSent>>) -> Arc<Self> {
+    /// combined result is sent to `responder`.
+    pub(crate) fn new(len: usize, responder: ResponseSender<Result<(), NotSent>>) -> Arc<Self> {
         Arc::new(Self {
             combined_outcome: Mutex::default(),
             len,
             is_cancelled: AtomicBool::new(false),
-            reply: Mutex::new(Some(reply)),
+            responder: Mutex::new(Some(responder)),
         })
     }
 
@@ -141,9 +141,9 @@ impl BroadcastFanout {
     }
 
     fn report(&self, outcome: Result<(), NotSent>) {
-        let reply = lock(&self.reply).take();
-        if let Some(reply) = reply {
-            let _ = reply.send(outcome);
+        let responder = lock(&self.responder).take();
+        if let Some(responder) = responder {
+            let _ = responder.send(outcome);
         }
     }
 }

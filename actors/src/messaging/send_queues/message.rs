@@ -155,8 +155,8 @@ pub(super) fn result_for_sender(outcome: DeliveryOutcome) -> Result<(), NotSent>
     }
 }
 
-/// Creates a substitute handshake reply for a peer that supports neither the link handshake nor
-/// acknowledgements. If any message was still in flight, this reply causes its outcome to be reported as
+/// Creates a substitute handshake response for a peer that supports neither the link handshake nor
+/// acknowledgements. If any message was still in flight, this response causes its outcome to be reported as
 /// unknown.
 pub(crate) fn assumed_welcome(hello: &Hello, config: &Config) -> Welcome {
     let lanes = hello.lanes.iter().map(|sent| {

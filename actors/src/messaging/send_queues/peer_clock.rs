@@ -40,7 +40,7 @@ impl PeerClock {
         self.reading.saturating_add(min_elapsed_on_peer / NANOS_PER_MILLI)
     }
 
-    /// Updates the estimate with a reading of the peer's clock. The reading must come from the reply to a
+    /// Updates the estimate with a reading of the peer's clock. The reading must come from the response to a
     /// ping.
     ///
     /// The peer's clock may have stopped while the peer's host was suspended, so the previous estimate may be

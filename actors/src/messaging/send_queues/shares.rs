@@ -43,8 +43,8 @@ pub(super) struct Usage {
 }
 
 impl Usage {
-    /// Returns whether a further message is within its handler's minimum share. Many waiting senders use up their KIND's
-    /// part after each acknowledgement, and would leave the last sender only one message for each round trip.
+    /// Returns whether a further message is within its handler's minimum share. Many waiting senders use up their
+    /// KIND's part after each acknowledgement, and would leave the last sender only one message for each round trip.
     pub(super) fn is_below_min_share(self, limit: usize) -> bool {
         self.of_handler < limit / MIN_SHARE_DIVISOR && self.total < limit + limit / 4
     }
@@ -135,7 +135,7 @@ impl Shares {
     /// Selects the tallies of `handler` and of its KIND.
     #[inline]
     fn select(&mut self, handler: HandlerName<'static>) {
-        // Comparing addresses is faster than comparing strings, and nearly always gives the answer.
+        // Comparing addresses is faster than comparing strings, and nearly always gives the response.
         let (number, kind) = self.by_handler.selected_key;
         let is_selected = number == handler.number && std::ptr::eq(kind, handler.kind);
         if !is_selected {

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!   sender:    address, KIND, head | schema | piece | piece | .. | empty frame (end)
-//!   receiver:                           receipt |                  answer, at any time
+//!   receiver:                           receipt |                response, at any time
 //! ```
 //!
 //! The schema is sent only between nodes that support version 4 of the wire protocol.

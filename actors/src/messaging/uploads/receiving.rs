@@ -18,8 +18,8 @@ use super::pace::UploadPace;
 use super::{HAS_SCHEMA, IDLE_TIMEOUT, report_too_many};
 use crate::context::streams::limits::{StreamPermit, StreamUse};
 use crate::context::streams::{FramedStream, StreamError};
-use crate::messaging::answers::HandlerResult;
 use crate::messaging::local::MessagingLocal;
+use crate::messaging::responses::HandlerResult;
 use crate::public_types::upload::{Body, BodyPiece, MAX_BUFFERED_CHUNKS};
 use crate::runtime::Core;
 

@@ -20,8 +20,8 @@ use super::{HAS_SCHEMA, IDLE_TIMEOUT};
 use crate::context::actor_messages::OutboundUpload;
 use crate::context::streams::limits::StreamPermit;
 use crate::context::streams::{FramedStream, StreamError, dial, report_failure};
-use crate::messaging::answers;
 use crate::messaging::local::MessagingLocal;
+use crate::messaging::responses;
 use crate::metrics::DropReason;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::upload::BodyPiece;
@@ -32,7 +32,7 @@ use crate::runtime::Core;
 const RECEIPT_LEN: usize = 1;
 
 /// The size of the [`AnswerKind`] that precedes the payload of the response.
-const ANSWER_KIND_LEN: usize = 1;
+const RESPONSE_KIND_LEN: usize = 1;
 
 /// Everything that is sent before an upload's body.
 struct Head<'a> {
@@ -42,7 +42,7 @@ struct Head<'a> {
     message: &'a [u8],
 }
 
-/// Sends an upload to its destination peer. The upload's reply channel then receives either the handler's
+/// Sends an upload to its destination peer. The upload's response channel then receives either the handler's
 /// response or an error.
 pub(crate) async fn send(node: Rc<MessagingLocal>, permit: StreamPermit, mut upload: OutboundUpload) {
     let head = Head {
@@ -55,7 +55,7 @@ pub(crate) async fn send(node: Rc<MessagingLocal>, permit: StreamPermit, mut upl
     let outcome = tokio::select! {
         biased;
         // The caller has stopped waiting.
-        () = upload.reply.closed() => return,
+        () = upload.responder.closed() => return,
         () = wait_until_gone(&node.core, &upload.to) => Err(Cause::PeerDead),
         transferred = transfer(&node, &head, &mut upload.pieces, &mut may_have_arrived) => match transferred {
             Ok(result) => Ok(result),
@@ -74,7 +74,7 @@ pub(crate) async fn send(node: Rc<MessagingLocal>, permit: StreamPermit, mut upl
     if matches!(result, Err(AskError::NotSent(_))) {
         node.core.counters.count_drop(DropReason::Undelivered);
     }
-    let _ = upload.reply.send(result);
+    let _ = upload.responder.send(result);
     drop(permit);
 }
 
@@ -115,7 +115,7 @@ async fn transfer(
 
     *may_have_arrived = true;
     send_head(node, &mut stream, &member, head).await?;
-    let receipt_frame = stream.read_answer(RECEIPT_LEN).await?;
+    let receipt_frame = stream.read_response(RECEIPT_LEN).await?;
     drop(handshake_permit);
 
     let receipt_byte = *receipt_frame.first().ok_or(WireError::Truncated)?;
@@ -127,8 +127,8 @@ async fn transfer(
     let response = send_body(&node.core, &mut stream, pieces).await?;
     // The response is never empty, because an empty frame is a keepalive.
     let kind = AnswerKind::of(response[0]).ok_or(WireError::Kind)?;
-    let payload = response.slice(ANSWER_KIND_LEN..);
-    let result = answers::decode(kind, payload.into());
+    let payload = response.slice(RESPONSE_KIND_LEN..);
+    let result = responses::decode(kind, payload.into());
     Ok(result.map(|bytes| bytes.to_bytes()))
 }
 
@@ -181,7 +181,7 @@ async fn send_body(
     pieces: &mut mpsc::Receiver<BodyPiece>,
 ) -> Result<Bytes, StreamError> {
     stream.timeout = IDLE_TIMEOUT;
-    let max_response_len = ANSWER_KIND_LEN + core.config.max_message_size;
+    let max_response_len = RESPONSE_KIND_LEN + core.config.max_message_size;
     let mut pace = UploadPace::default();
     // Once this is false, the loop only waits for the response.
     let mut wants_pieces = true;
@@ -198,14 +198,14 @@ async fn send_body(
                 if bytes_read? == 0 {
                     return Err(WireError::Truncated.into());
                 }
-                let frame = stream.rest_of_answer(first_byte[0], max_response_len).await?;
+                let frame = stream.rest_of_response(first_byte[0], max_response_len).await?;
                 let is_keepalive = frame.is_empty();
                 if !is_keepalive {
                     return Ok(frame);
                 }
             }
             written = write_rest(&mut writer, &mut unsent), if is_writing => {
-                // A write may fail because the peer stops reading once it has answered, so keep reading.
+                // A write may fail because the peer stops reading once it has responded, so keep reading.
                 if written.is_err() {
                     wants_pieces = false;
                 }

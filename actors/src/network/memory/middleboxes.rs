@@ -117,7 +117,7 @@ impl Middleboxes {
             || self.udp_blocked.contains(&route.to)
     }
 
-    /// Returns the error with which a firewall or the destination's stopped sidecar answers a dial.
+    /// Returns the error with which a firewall or the destination's stopped sidecar responds to a dial.
     pub(super) fn rejection(&self, route: Route) -> Option<io::ErrorKind> {
         match self.firewall(route) {
             Some(Firewall::Icmp) => Some(io::ErrorKind::HostUnreachable),

@@ -472,11 +472,11 @@ impl MemoryNetwork {
         if must_wake_driver {
             self.0.driver_wakeup.notify_one();
         }
-        for (reply, outcome) in finished_dials {
+        for (responder, outcome) in finished_dials {
             let stream =
                 outcome.map(|stream_id| MemoryStream::new(self.clone(), SocketId::dialler(stream_id)));
             // If the dialler has gone, the stream is dropped here, which closes it.
-            let _ = reply.send(stream);
+            let _ = responder.send(stream);
         }
         for waker in tasks_to_wake {
             waker.wake();
@@ -618,8 +618,8 @@ impl Endpoint for MemoryEndpoint {
         let endpoint_id = self.id;
         let route = Route { from: self.local, to };
         Box::pin(async move {
-            let (reply, response) = oneshot::channel();
-            network.with_state(|state| state.dial(endpoint_id, route, reply));
+            let (responder, response) = oneshot::channel();
+            network.with_state(|state| state.dial(endpoint_id, route, responder));
             let outcome = response.await.map_err(|_| io::ErrorKind::ConnectionAborted)?;
             let stream = outcome?;
             Ok(Box::new(stream) as Box<dyn Connection>)

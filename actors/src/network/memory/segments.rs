@@ -233,7 +233,7 @@ impl MemoryState {
             self.schedule_after(timeout + latency, delivery);
         } else if let Delivery::Syn(dial) | Delivery::SynAck(dial, _) = delivery {
             // The pattern always matches. It is repeated to take the dial by value.
-            self.fail_dial(dial.reply, io::ErrorKind::TimedOut);
+            self.fail_dial(dial.responder, io::ErrorKind::TimedOut);
         }
         None
     }

@@ -25,7 +25,7 @@ use memberlist_protocol::internal::{SortedMap, SortedSet};
 use tokio::time::Instant;
 
 use super::middleboxes::Middleboxes;
-use super::stream::{DEFAULT_WINDOW, Dial, DialReply, FIRST_EPHEMERAL_PORT, SocketId, StreamState};
+use super::stream::{DEFAULT_WINDOW, Dial, DialResponder, FIRST_EPHEMERAL_PORT, SocketId, StreamState};
 use super::tap::Tap;
 use super::{Stats, Work};
 use crate::network::link::{Arrivals, Link, LinkHistory, SendOutcome};
@@ -117,7 +117,7 @@ pub(super) struct MemoryState {
     // The work that remains after the lock is released.
     pub(super) tasks_to_wake: Vec<Waker>,
     /// Each result is the ID of the new stream, or an error.
-    pub(super) finished_dials: Vec<(DialReply, io::Result<u64>)>,
+    pub(super) finished_dials: Vec<(DialResponder, io::Result<u64>)>,
     pub(super) must_wake_driver: bool,
 }
 
@@ -176,7 +176,7 @@ impl Delivery {
     /// Returns true if this packet belongs to a dial whose caller no longer waits for the result.
     fn is_abandoned_dial(&self) -> bool {
         match self {
-            Self::Syn(dial) | Self::SynAck(dial, _) => dial.reply.is_closed(),
+            Self::Syn(dial) | Self::SynAck(dial, _) => dial.responder.is_closed(),
             Self::Item { .. } | Self::Datagram { .. } | Self::IdleCheck(_) => false,
         }
     }
@@ -300,7 +300,7 @@ impl MemoryState {
         let (host, len) = match delivery {
             Delivery::Datagram { payload, route } => (route.to, payload.len()),
             Delivery::Item { receiver, len, .. } => (self.socket(*receiver)?.addr, *len),
-            // Dials are not delayed, because the kernel answers them.
+            // Dials are not delayed, because the kernel responds to them.
             Delivery::Syn(_) | Delivery::SynAck(..) | Delivery::IdleCheck(_) => return None,
         };
 

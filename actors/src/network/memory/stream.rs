@@ -292,15 +292,15 @@ pub(super) struct Dial {
     /// The ID of the dialling endpoint.
     owner: u64,
     pub(super) route: Route,
-    pub(super) reply: DialReply,
-    /// True if the dialler's own sidecar answers the dial.
+    pub(super) responder: DialResponder,
+    /// True if the dialler's own sidecar responds to the dial.
     pub(super) has_sidecar: bool,
     /// The number of retries of the SYN or the SYN-ACK.
     pub(super) retries: u32,
 }
 
 /// The channel on which a dial receives its stream or error.
-pub(super) type DialReply = oneshot::Sender<io::Result<MemoryStream>>;
+pub(super) type DialResponder = oneshot::Sender<io::Result<MemoryStream>>;
 
 // Looking up sockets.
 impl MemoryState {
@@ -343,16 +343,16 @@ impl MemoryState {
 
 // Opening streams.
 impl MemoryState {
-    pub(super) fn dial(&mut self, owner: u64, route: Route, reply: DialReply) {
+    pub(super) fn dial(&mut self, owner: u64, route: Route, responder: DialResponder) {
         self.stats.dials += 1;
         self.record("dial", route, &[]);
         if let Some(&error) = self.send_errors.get(&route.from) {
-            self.fail_dial(reply, error);
+            self.fail_dial(responder, error);
             return;
         }
 
         let has_sidecar = self.middleboxes.sidecar(route.from).is_some();
-        let dial = Dial { owner, route, reply, has_sidecar, retries: 0 };
+        let dial = Dial { owner, route, responder, has_sidecar, retries: 0 };
         if has_sidecar {
             self.schedule_after(SIDECAR_LATENCY, Delivery::SynAck(dial, Ok(())));
         } else {
@@ -360,8 +360,8 @@ impl MemoryState {
         }
     }
 
-    pub(super) fn fail_dial(&mut self, reply: DialReply, error: io::ErrorKind) {
-        self.finished_dials.push((reply, Err(error.into())));
+    pub(super) fn fail_dial(&mut self, responder: DialResponder, error: io::ErrorKind) {
+        self.finished_dials.push((responder, Err(error.into())));
     }
 
     pub(super) fn handle_syn(&mut self, dial: Dial) {
@@ -388,22 +388,22 @@ impl MemoryState {
         let is_still_bound =
             self.endpoints.get(&dialler_addr).is_some_and(|endpoint| endpoint.id == dial.owner);
         if !is_still_bound {
-            return self.fail_dial(dial.reply, io::ErrorKind::ConnectionAborted);
+            return self.fail_dial(dial.responder, io::ErrorKind::ConnectionAborted);
         }
         if self.middleboxes.sidecar(dialler_addr) == Some(Sidecar::Stopped) {
             self.stats.rejected += 1;
-            return self.fail_dial(dial.reply, io::ErrorKind::ConnectionRefused);
+            return self.fail_dial(dial.responder, io::ErrorKind::ConnectionRefused);
         }
         if let Err(error) = outcome {
-            return self.fail_dial(dial.reply, error);
+            return self.fail_dial(dial.responder, error);
         }
         // The caller has abandoned the dial, so no stream is created.
-        if dial.reply.is_closed() {
+        if dial.responder.is_closed() {
             return;
         }
 
         let stream_id = self.open_stream(&dial);
-        self.finished_dials.push((dial.reply, Ok(stream_id)));
+        self.finished_dials.push((dial.responder, Ok(stream_id)));
     }
 
     /// Creates the stream of a successful dial, and sends its first item. Returns the stream's ID.

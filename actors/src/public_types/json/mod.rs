@@ -118,10 +118,10 @@ impl<T: Message> Message for Json<T> {
 }
 
 impl<A: Actor, M: Message<Result = Self>, T: 'static> MessageResponse<A, M> for Json<T> {
-    fn handle(self, _: &mut A::Context, reply: Option<OneshotSender<Self>>) {
-        if let Some(reply) = reply {
+    fn handle(self, _: &mut A::Context, responder: Option<OneshotSender<Self>>) {
+        if let Some(responder) = responder {
             // The caller may have stopped waiting.
-            let _ = reply.send(self);
+            let _ = responder.send(self);
         }
     }
 }

@@ -12,7 +12,7 @@ use tracing::Metadata;
 pub enum LogCause {
     /// This node refused a packet, a stream or a joining peer, or a peer refused this node.
     RefusedPeer,
-    /// A peer answers pings only over TCP.
+    /// A peer responds to pings only over TCP.
     UdpBlocked,
     /// The operating system refused to send a datagram, for example because of a local firewall rule.
     DatagramNotSent,

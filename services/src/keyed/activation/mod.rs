@@ -135,7 +135,7 @@ pub(crate) struct Activation {
     has_failed_to_save: AtomicCell<bool>,
 
     // The requests in progress.
-    /// The number of requests that the actor has begun but has not answered yet.
+    /// The number of requests that the actor has begun but has not responded to yet.
     unanswered_requests: AtomicCell<usize>,
     /// The total size of the unanswered requests, in bytes.
     unanswered_bytes: AtomicCell<usize>,
@@ -153,7 +153,7 @@ pub(crate) struct Activation {
     poll_start: AtomicCell<Instant>,
     /// Whether the handlers' tasks are being polled. They may include other actors.
     is_polling_tasks: AtomicCell<bool>,
-    /// The time of the actor's last activity. Creating the actor, starting a request and answering a request
+    /// The time of the actor's last activity. Creating the actor, starting a request and responding to a request
     /// all count as activity.
     last_active: AtomicCell<Instant>,
     /// Whether the actor has passed its idle timeout, and is to stop unless it has work of its own.

@@ -50,7 +50,7 @@ struct Finished {
     is_late: bool,
 }
 
-/// The handlers that have not answered yet, and the tasks that they have spawned.
+/// The handlers that have not responded yet, and the tasks that they have spawned.
 struct RunningHandlers {
     outcomes: FuturesUnordered<LocalBoxFuture<'static, Finished>>,
     tasks: LocalSet,
@@ -160,7 +160,7 @@ impl Requests {
         begun
     }
 
-    /// Tracks a request of `bytes` bytes whose handler has not answered yet.
+    /// Tracks a request of `bytes` bytes whose handler has not responded yet.
     pub(super) fn track_unanswered(
         &self,
         caller: Caller,

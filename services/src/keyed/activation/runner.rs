@@ -84,7 +84,7 @@ impl Drop for EndReport {
     }
 }
 
-/// A task on the host's thread that the host can also poll directly. An actor can then answer a request
+/// A task on the host's thread that the host can also poll directly. An actor can then respond to a request
 /// without two task switches.
 #[derive(Clone)]
 pub(crate) struct LocalTask {

@@ -53,7 +53,7 @@ impl Workers {
         self.send(&mut workers[index], Command::Start(activation, report));
     }
 
-    /// Returns whether all workers have answered their latest ping. If so, pings them again.
+    /// Returns whether all workers have responded to their latest ping. If so, pings them again.
     pub(crate) fn check_pings(&self) -> bool {
         let mut workers = self.workers.borrow_mut();
         if workers.iter_mut().any(Worker::has_unanswered_ping) {

@@ -21,7 +21,7 @@
 //! the actors start from. It keeps three rules:
 //!
 //! - A response leaves only when two stores have every change that the response could reveal.
-//! - A store that has answered a claim refuses older epochs, so a former owner can acknowledge nothing more.
+//! - A store that has responded to a claim refuses older epochs, so a former owner can acknowledge nothing more.
 //! - A store gives up a copy only for one whose history covers it.
 //!
 //! A store also outlives the loss of a lease. A handoff between two hosts with stores carries no states. A

@@ -1,7 +1,7 @@
 //! How a slot's new owner finds the slot's latest states. The same steps follow a handoff, a crash and a
 //! partition.
 //!
-//! - **A new owner claims the slot** from every store, with a higher epoch. A store that has answered refuses
+//! - **A new owner claims the slot** from every store, with a higher epoch. A store that has responded refuses
 //!   older epochs, and an owner that is refused stops serving. The new owner takes the latest copy as a
 //!   whole. Copies are merged only if neither history covers the other.
 //! - **Other copies are retired** once the new backup is complete. A store remembers the history that

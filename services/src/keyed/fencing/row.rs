@@ -170,7 +170,7 @@ fn decode_placement(number: u64, value: &[u8]) -> Result<Placement, String> {
 mod tests {
     use super::*;
 
-    /// A lease store that answers every read with a request for a pause.
+    /// A lease store that responds to every read with a request for a pause.
     struct Overloaded(Duration);
 
     impl LeaseStore for Overloaded {

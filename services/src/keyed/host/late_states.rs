@@ -87,7 +87,7 @@ impl Host {
         self.reporter.borrow_mut().count_lost(loss, states, String::new);
     }
 
-    /// Answers a [`Collect`] request for one key. The `receipt` says what the new owner has done with the key's
+    /// Responds to a [`Collect`] request for one key. The `receipt` says what the new owner has done with the key's
     /// previous change.
     fn collect_key(
         &mut self,

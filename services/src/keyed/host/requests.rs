@@ -99,13 +99,13 @@ impl<M: PeerMessage> Handler<Batch<Request<Deliver<M>>>> for Host {
     type Result = ();
 
     fn handle(&mut self, mut batch: Batch<Request<Deliver<M>>>, ctx: &mut Context<Self>) {
-        while let Some((call, reply)) = batch.next_call() {
+        while let Some((call, responder)) = batch.next_call() {
             let now = clock::read();
             let has_expired = call.is_late(|| now.monotonic);
             if !has_expired {
                 let request = Incoming::new(call.msg, now);
                 let admission = self.receive(request, now, ctx);
-                admission.respond(reply);
+                admission.respond(responder);
             }
         }
     }
@@ -135,7 +135,7 @@ impl Host {
         let envelope = Envelope { handler, body, begin_by, deadline, is_nested, caller, span };
         let progress = self.queue_request(slot, &key, envelope, now, ctx);
 
-        // An actor on this thread may already have answered. The next request can then reuse the outlet.
+        // An actor on this thread may already have responded. The next request can then reuse the outlet.
         if let Some(outcome) = outlet.take() {
             self.keys.spare_outlet = Some(outlet);
             return Admission::Done(outcome);

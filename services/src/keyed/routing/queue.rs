@@ -166,7 +166,7 @@ impl Queue {
 }
 
 /// Passes the outcome of a request to the requesting node. The host chooses how to send the outcome only
-/// after the actor has had a chance to answer immediately.
+/// after the actor has had a chance to respond immediately.
 pub(crate) struct Outlet {
     delivery: Mutex<Delivery>,
     load: Arc<Load>,
@@ -221,7 +221,7 @@ impl Outlet {
     }
 }
 
-/// The reply channel of a request. If the channel is dropped unused, the requesting node is told whether the
+/// The response channel of a request. If the channel is dropped unused, the requesting node is told whether the
 /// actor had started handling the request.
 pub(crate) struct Caller {
     outlet: Arc<Outlet>,

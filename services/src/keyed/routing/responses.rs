@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use actix_memberlist::internal::{CallReply, begin_transfer, report_lost_response, unlogged};
+use actix_memberlist::internal::{CallResponder, begin_transfer, report_lost_response, unlogged};
 use actix_memberlist::{Cluster, NodeId, Peer, PeerMessage, SendError, WeakCluster};
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
@@ -17,7 +17,7 @@ const TASK_BYTES: usize = 512;
 
 /// The way in which a host responds to a request.
 pub(crate) enum Admission {
-    /// The request was rejected, or its actor has answered immediately.
+    /// The request was rejected, or its actor has responded immediately.
     Done(Outcome),
     /// The host responds when the outcome is known.
     Held(Arc<Outlet>, Arc<Load>),
@@ -30,21 +30,21 @@ pub(crate) enum Admission {
 
 impl Admission {
     #[inline]
-    pub(crate) fn respond<M: PeerMessage>(self, reply: CallReply<'_, Reply<M>>) {
+    pub(crate) fn respond<M: PeerMessage>(self, responder: CallResponder<'_, Reply<M>>) {
         let response = |outcome| Reply { outcome, of: None };
         match self {
-            Self::Done(outcome) => reply.send(response(Some(outcome))),
+            Self::Done(outcome) => responder.send(response(Some(outcome))),
             Self::Held(outlet, load) => {
                 load.held.fetch_add(1);
-                let reply = reply.into_owned();
+                let responder = responder.into_owned();
                 outlet.connect(move |outcome| {
                     load.held.fetch_sub(1);
-                    reply.send(response(Some(outcome)));
+                    responder.send(response(Some(outcome)));
                 });
             }
             Self::HeldForWorker(outlet, load) => {
                 load.held.fetch_add(1);
-                let reply = reply.into_owned();
+                let responder = responder.into_owned();
                 let (sender, receiver) = oneshot::channel();
                 outlet.connect(move |outcome| {
                     let _ = sender.send(outcome);
@@ -55,10 +55,10 @@ impl Admission {
                 actix::spawn(async move {
                     let outcome = receiver.await.unwrap_or(Outcome::Interrupted);
                     load.held.fetch_sub(1);
-                    reply.send(response(Some(outcome)));
+                    responder.send(response(Some(outcome)));
                 });
             }
-            Self::Deferred => reply.send(response(None)),
+            Self::Deferred => responder.send(response(None)),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Finds out when a late owner answers in time again, even if no request for its keys arrives.
+//! Finds out when a late owner responds in time again, even if no request for its keys arrives.
 
 use std::time::Duration;
 

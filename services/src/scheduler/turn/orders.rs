@@ -2,7 +2,7 @@
 //!
 //! A [`Turn`] is a period in which this replica owns the job. It executes commands only while it waits or runs the
 //! job, so that it never writes the job's record from two places concurrently. If a command is dropped without a
-//! reply, its sender repeats it.
+//! response, its sender repeats it.
 
 use std::future::{pending, poll_fn};
 
@@ -18,11 +18,11 @@ use crate::scheduler::store::Version;
 use crate::scheduler::time::{display, millis};
 
 impl Turn<'_> {
-    /// Waits for a command. A manual run is dropped if its sender no longer waits for the reply.
+    /// Waits for a command. A manual run is dropped if its sender no longer waits for the response.
     pub(super) async fn next_command(&self) -> QueuedCommand {
         // `poll_fn` avoids holding the borrow across the `await`.
         while let Some(queued) = poll_fn(|cx| self.commands.borrow_mut().poll_recv(cx)).await {
-            let is_abandoned_run = queued.command == Command::Run && queued.reply.is_closed();
+            let is_abandoned_run = queued.command == Command::Run && queued.responder.is_closed();
             if !is_abandoned_run {
                 return queued;
             }
@@ -43,7 +43,7 @@ impl Turn<'_> {
         }
 
         let Some((version, record)) = self.load_if_owner().await else { return Ok(()) };
-        self.run_manually(version, record, queued.reply, work).await
+        self.run_manually(version, record, queued.responder, work).await
     }
 
     /// Executes a command while a run is due or in progress. A manual run is refused.
@@ -52,7 +52,7 @@ impl Turn<'_> {
             return self.pause_or_resume(queued).await;
         }
 
-        let _ = queued.reply.send(Reply::Running);
+        let _ = queued.responder.send(Reply::Running);
         Ok(())
     }
 
@@ -76,9 +76,12 @@ impl Turn<'_> {
         Some((loaded.version, record))
     }
 
-    /// Saves a pause or its end, and replies once the other copies of the record have it. If the record cannot be
+    /// Saves a pause or its end, and responds once the other copies of the record have it. If the record cannot be
     /// loaded or saved, the command is dropped, so that its sender repeats it.
-    async fn pause_or_resume(&self, QueuedCommand { command, reply }: QueuedCommand) -> Result<(), Stopped> {
+    async fn pause_or_resume(
+        &self,
+        QueuedCommand { command, responder }: QueuedCommand,
+    ) -> Result<(), Stopped> {
         let job = self.job;
         let Some((version, mut record)) = self.load_if_owner().await else { return Ok(()) };
 
@@ -99,10 +102,10 @@ impl Turn<'_> {
 
         match job.store.confirm().await {
             Ok(()) => {
-                self.reply_with_status(reply)?;
+                self.respond_with_status(responder)?;
             }
             Err(reason) => {
-                let _ = reply.send(Reply::Unconfirmed(reason));
+                let _ = responder.send(Reply::Unconfirmed(reason));
             }
         }
         Ok(())
@@ -120,10 +123,10 @@ impl Turn<'_> {
         }
     }
 
-    /// Replies that a command is done. Returns whether the sender of the command was still waiting.
-    pub(super) fn reply_with_status(&self, reply: oneshot::Sender<Reply>) -> Result<bool, Stopped> {
+    /// Responds that a command is done. Returns whether the sender of the command was still waiting.
+    pub(super) fn respond_with_status(&self, responder: oneshot::Sender<Reply>) -> Result<bool, Stopped> {
         let now = self.job.running_node()?.now();
         let status = self.job.monitor.control.status(now);
-        Ok(reply.send(Reply::Done(status)).is_ok())
+        Ok(responder.send(Reply::Done(status)).is_ok())
     }
 }

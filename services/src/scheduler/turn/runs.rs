@@ -109,7 +109,7 @@ impl Turn<'_> {
         &self,
         version: Version,
         mut record: Record,
-        reply: oneshot::Sender<Reply>,
+        responder: oneshot::Sender<Reply>,
         work: &mut impl Work,
     ) -> Result<(), Stopped> {
         let job = self.job;
@@ -122,8 +122,8 @@ impl Turn<'_> {
         job.update_status(&record);
 
         let began = now();
-        // The reply precedes the run, because a run must not start once the sender has given up.
-        let is_sender_waiting = self.reply_with_status(reply)?;
+        // The response precedes the run, because a run must not start once the sender has given up.
+        let is_sender_waiting = self.respond_with_status(responder)?;
         let end = if is_sender_waiting {
             log!(job.monitor, info, "manual run of a scheduled job started");
             let call = Call { scheduled_for: started, attempt: None, deadline: None };

@@ -153,7 +153,7 @@ fn request() -> IndirectPing {
 }
 
 /// Returns the response that the helper sends to `m1` 400 ms after the request.
-fn helpers_answer(fixture: &mut Fixture, connects: bool) -> Vec<Message> {
+fn helpers_respond(fixture: &mut Fixture, connects: bool) -> Vec<Message> {
     fixture.indirect_ping(&request(), 1).unwrap();
     let dials = next_actions(fixture);
     let [Action::StreamPing { seq, .. }] = dials[..] else { panic!("{dials:?}") };
@@ -179,8 +179,8 @@ fn helper_reports_silence_only_without_a_connection() {
         from: "self".into(),
         evidence: Evidence::Silent { helpers: 0 },
     };
-    assert_eq!(helpers_answer(&mut fixture, false), [nack(), vec![Message::Suspect(silent)]].concat());
-    assert_eq!(helpers_answer(&mut fixture, true), nack());
+    assert_eq!(helpers_respond(&mut fixture, false), [nack(), vec![Message::Suspect(silent)]].concat());
+    assert_eq!(helpers_respond(&mut fixture, true), nack());
     fixture.indirect_ping(&request(), 1).unwrap();
     next_actions(&mut fixture);
     fixture.now += ms(400);
@@ -190,10 +190,14 @@ fn helper_reports_silence_only_without_a_connection() {
         "the helper's own timer was late"
     );
     fixture.detector.doubt(1);
-    assert_eq!(helpers_answer(&mut fixture, false), nack(), "the helper is unhealthy");
+    assert_eq!(helpers_respond(&mut fixture, false), nack(), "the helper is unhealthy");
     fixture.detector.doubt(-1);
     let mut released = member(1);
     released.versions.protocol.max = 2;
     fixture.put(released);
-    assert_eq!(helpers_answer(&mut fixture, false), nack(), "protocol version 2 does not support the report");
+    assert_eq!(
+        helpers_respond(&mut fixture, false),
+        nack(),
+        "protocol version 2 does not support the report"
+    );
 }

@@ -104,7 +104,7 @@ impl FramedStream<'_> {
             while !block.is_empty() {
                 bytes_sent += block.len();
                 self.channel.write_all(&block).await?;
-                // Free the buffer before yielding, because a seed may be answering hundreds of nodes
+                // Free the buffer before yielding, because a seed may be responding to hundreds of nodes
                 // concurrently.
                 block = Vec::new();
                 yield_now().await;

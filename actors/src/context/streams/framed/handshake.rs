@@ -87,7 +87,7 @@ impl FramedStream<'_> {
                 Self::within(self.timeout, self.channel.write_all(&head)).await?;
                 self.count_sent(head.len());
 
-                let response = self.read_answer(KeyShare::LEN).await?;
+                let response = self.read_response(KeyShare::LEN).await?;
                 let share_bytes = response.first_chunk().ok_or(WireError::Truncated)?;
                 self.start_encryption(opening, KeyShare::read(*share_bytes), StreamEnd::Dialled)?;
                 self.unsent_handshake.push(kind.byte());
@@ -233,7 +233,7 @@ impl FramedStream<'_> {
 
     /// Sends the rejection `message` to a peer whose handshake failed, and closes the stream.
     pub(crate) async fn refuse(&mut self, message: &[u8]) {
-        // Answer in plaintext, because there is no shared key.
+        // Respond in plaintext, because there is no shared key.
         self.channel.stop_encryption();
         let limit = self.timeout / REFUSAL_TIMEOUT_DIVISOR;
         let _ = timeout(limit, self.send_refusal(message)).await;

@@ -1,6 +1,6 @@
 //! Streams in HashiCorp's protocol.
 //!
-//! A stream carries one message and usually one reply, each encrypted as a whole. An unencrypted message has
+//! A stream carries one message and usually one response, each encrypted as a whole. An unencrypted message has
 //! no length prefix, so its end is found by parsing its fields.
 
 use std::sync::atomic::Ordering::Relaxed;

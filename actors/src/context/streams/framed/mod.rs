@@ -246,29 +246,29 @@ impl<'a> FramedStream<'a> {
         self.read_body(prefix, max_size).await
     }
 
-    /// Reads the peer's reply on a stream that this node opened.
-    pub(crate) async fn read_answer(&mut self, max_size: usize) -> Result<Bytes, StreamError> {
+    /// Reads the peer's response on a stream that this node opened.
+    pub(crate) async fn read_response(&mut self, max_size: usize) -> Result<Bytes, StreamError> {
         if self.is_hashicorp() {
             return self.read_hashicorp(max_size).await;
         }
         let prefix = self.read_prefix().await?.ok_or(WireError::Truncated)?;
-        self.read_answer_body(prefix, max_size).await
+        self.read_response_body(prefix, max_size).await
     }
 
-    /// Reads the peer's reply, whose `first_byte` the caller has read.
-    pub(crate) async fn rest_of_answer(
+    /// Reads the peer's response, whose `first_byte` the caller has read.
+    pub(crate) async fn rest_of_response(
         &mut self,
         first_byte: u8,
         max_size: usize,
     ) -> Result<Bytes, StreamError> {
         let mut prefix = [first_byte, 0, 0, 0];
         self.read_exact(&mut prefix[1..], Instant::now() + self.timeout).await?;
-        self.read_answer_body(prefix, max_size).await
+        self.read_response_body(prefix, max_size).await
     }
 
-    /// Reads the body of the peer's reply. In place of a length, `prefix` may hold the start of a rejection, or
-    /// of a reply in another protocol.
-    async fn read_answer_body(
+    /// Reads the body of the peer's response. In place of a length, `prefix` may hold the start of a rejection, or
+    /// of a response in another protocol.
+    async fn read_response_body(
         &mut self,
         prefix: LengthPrefix,
         max_size: usize,

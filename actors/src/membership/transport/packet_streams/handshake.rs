@@ -62,12 +62,12 @@ pub(super) async fn dial<'a>(
     greeting.source = source_receiver.try_recv().ok().map(canonical);
     connection.write(&[&greeting.encode()]).await?;
 
-    let reply = Greeting::decode(&connection.read_answer(MAX_PING).await?)?;
-    stream.set_remote(Remote { id: reply.from, is_proxied: reply.is_proxied }, reply.lacks_udp);
+    let response = Greeting::decode(&connection.read_response(MAX_PING).await?)?;
+    stream.set_remote(Remote { id: response.from, is_proxied: response.is_proxied }, response.lacks_udp);
     Ok(connection)
 }
 
-/// Answers the dialler's greeting, and adds the stream to the table. Returns `None` if this node already
+/// Responds to the dialler's greeting, and adds the stream to the table. Returns `None` if this node already
 /// serves too many packet streams.
 pub(super) async fn accept(
     node: &TransportContext,
@@ -88,9 +88,9 @@ pub(super) async fn accept(
     }
 
     let is_proxied = greeting.passed_a_proxy(from);
-    let mut reply = own_greeting(node);
-    reply.is_proxied = is_proxied;
-    connection.write(&[&reply.encode()]).await?;
+    let mut response = own_greeting(node);
+    response.is_proxied = is_proxied;
+    connection.write(&[&response.encode()]).await?;
 
     // Without encryption, only the source address identifies the dialler. If it does not match, the packets
     // count as coming from that source, exactly as datagrams would.

@@ -199,7 +199,7 @@ impl<'a> StreamTask<'a> {
         node.shared.push_update(ToDetector::StreamClosed(ClosedStream { member, is_fin, route }));
     }
 
-    /// Returns whether a FIN may stem from a firewall instead of a process exit. A firewall may answer a keepalive
+    /// Returns whether a FIN may stem from a firewall instead of a process exit. A firewall may respond to a keepalive
     /// of either node with a reset, which a proxy passes on as a FIN.
     fn may_be_firewall_reset(&self, remote: &Remote) -> bool {
         if !remote.is_proxied {
@@ -231,7 +231,7 @@ impl<'a> StreamTask<'a> {
             biased;
             end = &mut reading => {
                 if end == End::Goodbye {
-                    // Answer the peer's goodbye, after the packets that are still queued.
+                    // Respond to the peer's goodbye, after the packets that are still queued.
                     self.begin_close();
                     let _ = writing.await;
                 }

@@ -105,8 +105,8 @@ pub(super) fn to_member(record: Remembered, now: Instant) -> Arc<Member> {
 
 /// Sends an admission request to the application, and returns an error unless the application agrees.
 async fn ask_application(shared: &NodeShared, request: Admit) -> Result<(), Refusal> {
-    let (reply, response) = oneshot::channel();
-    shared.command(ToDelegates::Admit { question: request, asker: AdmissionOrigin::Stream(reply) });
+    let (responder, response) = oneshot::channel();
+    shared.command(ToDelegates::Admit { request, asker: AdmissionOrigin::Stream(responder) });
     match response.await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(reason)) => Err(Refusal::Vetoed(reason)),

@@ -143,7 +143,7 @@ fn is_join(reason: PushPull) -> bool {
     matches!(reason, PushPull::Join | PushPull::Rejoin)
 }
 
-/// Returns whether this node must confirm the join after the peer has replied.
+/// Returns whether this node must confirm the join after the peer has responded.
 fn is_tentative(node: &TransportContext, reason: PushPull) -> bool {
     let has_admission_control = node.membership.has_admission_control;
     let may_refuse = reason == PushPull::Rejoin || (reason == PushPull::Join && has_admission_control);
@@ -162,7 +162,8 @@ async fn build_request(node: &TransportContext, reason: PushPull) -> Result<Requ
         // Send the first frame without delay, because a busy seed drops slow streams.
         PushPull::Join | PushPull::Rejoin if is_alone => own_record_only(&node.core, is_join),
         _ => {
-            let result = ask_node_state(node, |reply| ToState::OwnState { join: is_join, reply }).await;
+            let result =
+                ask_node_state(node, |responder| ToState::OwnState { join: is_join, responder }).await;
             result.map_err(|_| JoinError::Lost)?
         }
     };
@@ -243,7 +244,7 @@ async fn send_and_receive(
     request: Request,
 ) -> Result<Response, StreamError> {
     let write_result = stream.write(&[&request[0], &request[1], &request[2]]).await;
-    // Free the state before waiting. The answer can be slow when many nodes start together and use one seed.
+    // Free the state before waiting. The response can be slow when many nodes start together and use one seed.
     drop(request);
     match write_result {
         Ok(()) => {}
@@ -251,7 +252,7 @@ async fn send_and_receive(
         Err(failure) => return Err(failure),
     }
 
-    let bytes = stream.read_answer(node.core.config.max_state_size).await?;
+    let bytes = stream.read_response(node.core.config.max_state_size).await?;
     let len = bytes.len() as u64;
     let response = parse_state(node, bytes, addr).await?;
     if let Ok(peer_state) = &response {
@@ -263,11 +264,11 @@ async fn send_and_receive(
 }
 
 /// Returns the peer's rejection of a stream on which a write has failed, if it has sent one. A peer that rejects the
-/// first byte may answer and close before the write completes.
+/// first byte may respond and close before the write completes.
 async fn read_rejection(stream: &mut FramedStream<'_>) -> Option<StreamError> {
     // A rejection arrives as an error, so no content is expected.
     let max_size = 0;
-    let failure = stream.read_answer(max_size).await.err()?;
+    let failure = stream.read_response(max_size).await.err()?;
     match failure {
         StreamError::OtherWire
         | StreamError::Refused(_)
@@ -328,8 +329,14 @@ async fn merge(
 
     let peer = Box::new(peer_state);
     let millis = start.elapsed().as_millis() as u32;
-    let result =
-        ask_node_state(node, |reply| ToState::Merge { peer, admitted, purpose: reason, millis, reply }).await;
+    let result = ask_node_state(node, |responder| ToState::Merge {
+        peer,
+        admitted,
+        purpose: reason,
+        millis,
+        responder,
+    })
+    .await;
     result.map_err(|_| JoinError::Lost)
 }
 
@@ -360,7 +367,7 @@ pub(crate) async fn fetch_unknown_dead(
     let header = State::head_on(node.core.config.wire, &own_state.header, 0);
     stream.write(&[&header, &own_state.members]).await?;
 
-    let bytes = stream.read_answer(node.core.config.max_state_size).await?;
+    let bytes = stream.read_response(node.core.config.max_state_size).await?;
     let response = parse_state(node, bytes, addr).await?;
     let mut peer_state = response.map_err(StreamError::Refused)?;
 
@@ -448,8 +455,8 @@ async fn ask_node_state<T>(
     node: &TransportContext,
     make_request: impl FnOnce(oneshot::Sender<T>) -> ToState,
 ) -> Result<T, StreamError> {
-    let (reply, response) = oneshot::channel();
-    if let Err(refusal) = node.shared.mailboxes.state.command(make_request(reply)) {
+    let (responder, response) = oneshot::channel();
+    if let Err(refusal) = node.shared.mailboxes.state.command(make_request(responder)) {
         if refusal == InboxRefusal::Busy {
             node.core.counters.count_drop(DropReason::InboxControl);
         }
@@ -459,15 +466,15 @@ async fn ask_node_state<T>(
 }
 
 /// Asks the Delegates actor for the application's encoded shared states. Returns an empty buffer if no state
-/// is shared. Also returns an empty buffer if the actor does not reply.
+/// is shared. Also returns an empty buffer if the actor does not respond.
 async fn export_shared_states(node: &TransportContext, is_join: bool) -> Bytes {
     let shared_state_count = node.membership.shared_state_count.load(Relaxed);
     if shared_state_count == 0 {
         return Bytes::new();
     }
 
-    let (reply, response) = oneshot::channel();
-    node.shared.command(ToDelegates::Export { joining: is_join, reply });
+    let (responder, response) = oneshot::channel();
+    node.shared.command(ToDelegates::Export { joining: is_join, responder });
     response.await.unwrap_or_default()
 }
 

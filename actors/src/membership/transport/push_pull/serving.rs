@@ -1,8 +1,8 @@
 //! The accepting side of a push/pull, in which two nodes exchange their member tables and application states.
 //!
-//! This node reads the peer's state, and replies with its own state or with a refusal. Two cases need a further step:
+//! This node reads the peer's state, and responds with its own state or with a refusal. Two cases need a further step:
 //!
-//! - If the peer sends only a *summary* of its table, this node replies with a comparison of the two tables. A second
+//! - If the peer sends only a *summary* of its table, this node responds with a comparison of the two tables. A second
 //!   round trip then exchanges the records that differ.
 //! - If the peer's join is *tentative*, this node merges the peer's state only after the peer has confirmed the join.
 
@@ -33,9 +33,9 @@ use crate::security::mismatch::refused;
 /// a reason.
 const MAX_REFUSAL: usize = 1024;
 
-/// Size threshold for push/pull replies that list only the differences between two membership tables, in
-/// bytes. Up to this size, such a reply needs no reservation from the memory budget for replies.
-const MAX_UNRESERVED_REPLY: usize = 64 << 10;
+/// Size threshold for push/pull responses that list only the differences between two membership tables, in
+/// bytes. Up to this size, such a response needs no reservation from the memory budget for responses.
+const MAX_UNRESERVED_RESPONSE: usize = 64 << 10;
 
 /// Approximate size of a member record with a short name and no tags, in bytes.
 const SHORT_RECORD: usize = 40;
@@ -48,7 +48,7 @@ pub(crate) struct Joiner {
     pub(crate) credentials: Option<StreamCredentials>,
 }
 
-/// A peer's request to which this node has replied with its own state.
+/// A peer's request to which this node has responded with its own state.
 struct AnsweredRequest {
     peer_state: State,
     /// The peer's advertised address.
@@ -66,14 +66,14 @@ pub(crate) async fn serve(
     stream: &mut FramedStream<'_>,
     from: SocketAddr,
 ) -> Result<Option<Joiner>, StreamError> {
-    let mut request = answer_request(node, stream, from).await?;
+    let mut request = respond_to_request(node, stream, from).await?;
     let was_summary = request
         .as_ref()
         .is_some_and(|first| matches!(first.peer_state.question(), Some(Question::Summary(_))));
     if was_summary {
         // The peer now sends the records that differ. Only that second request is used below.
         drop(request);
-        request = answer_request(node, stream, from).await?;
+        request = respond_to_request(node, stream, from).await?;
     }
     let Some(AnsweredRequest { peer_state, peer_addr, is_admitted, own_route }) = request else {
         return Ok(None);
@@ -83,7 +83,7 @@ pub(crate) async fn serve(
     let shared_states = peer_state.user.clone();
     let id = sender_id(&peer_state, from);
 
-    // Except in a tentative join, NodeState has already queued the state for merging when it built the reply.
+    // Except in a tentative join, NodeState has already queued the state for merging when it built the response.
     if peer_state.header.tentative {
         if let Some(refusal) = read_confirmation(stream).await? {
             node.core.counters.count_drop(DropReason::JoinRefused);
@@ -115,9 +115,9 @@ async fn read_confirmation(stream: &mut FramedStream<'_>) -> Result<Option<Refus
     }
 }
 
-/// Reads a peer's membership state from the stream and sends this node's reply. Returns `None` if this node
+/// Reads a peer's membership state from the stream and sends this node's response. Returns `None` if this node
 /// rejected the push/pull.
-async fn answer_request(
+async fn respond_to_request(
     node: &TransportContext,
     stream: &mut FramedStream<'_>,
     from: SocketAddr,
@@ -137,7 +137,7 @@ async fn answer_request(
     let own_route =
         if has_same_name { None } else { route::follow_caller(&node.joining, peer_addr, from).await };
 
-    // Wait for memory before a full state is encoded. A reply that lists only differences is usually small, so it
+    // Wait for memory before a full state is encoded. A response that lists only differences is usually small, so it
     // does not queue behind full states.
     let may_be_full_state = matches!(peer_state.question(), None | Some(Question::Known(_)));
     let mut reservation = None;
@@ -148,7 +148,8 @@ async fn answer_request(
 
     let peer = Box::new(peer_state.clone());
     let response =
-        ask_node_state(node, |reply| ToState::PushPull { peer, admitted: is_admitted, reply }).await?;
+        ask_node_state(node, |responder| ToState::PushPull { peer, admitted: is_admitted, responder })
+            .await?;
     match response {
         Ok(own_state) => {
             send_state(node, stream, &own_state, &peer_state, reservation).await?;
@@ -186,7 +187,7 @@ async fn read_request(
 }
 
 /// Sends this node's member records. They are followed by the application's states, or by the comparison that a
-/// summary asks for. `reservation` is the memory that has already been reserved for the reply.
+/// summary asks for. `reservation` is the memory that has already been reserved for the response.
 async fn send_state<'a>(
     node: &'a TransportContext,
     stream: &mut FramedStream<'_>,
@@ -203,8 +204,8 @@ async fn send_state<'a>(
         (shared_states, own_state.members.len())
     };
 
-    // A reply that lists only differences has no reservation yet, and needs one if it turns out to be large.
-    if reservation.is_none() && len_to_reserve > MAX_UNRESERVED_REPLY {
+    // A response that lists only differences has no reservation yet, and needs one if it turns out to be large.
+    if reservation.is_none() && len_to_reserve > MAX_UNRESERVED_RESPONSE {
         reservation = Some(try_reserve_memory(node, len_to_reserve)?);
     }
 
@@ -224,14 +225,14 @@ async fn refuse(
     peer_addr: SocketAddr,
 ) -> Result<(), StreamError> {
     refused(core, &refusal, &sender_id(peer_state, from), peer_addr, Some(peer_state.header.versions));
-    let reply = encode_refusal(core, refusal, peer_state);
-    stream.write(&[&reply]).await
+    let response = encode_refusal(core, refusal, peer_state);
+    stream.write(&[&response]).await
 }
 
-/// Encodes the reply to a push/pull that this node refuses.
+/// Encodes the response to a push/pull that this node refuses.
 ///
 /// If a lone node is joined by a node with the same name, neither has the better right to the name, so both should
-/// report the conflict. A refusal does not identify the name's holder. The lone node therefore replies with its own
+/// report the conflict. A refusal does not identify the name's holder. The lone node therefore responds with its own
 /// record, which the joining node refuses for the same reason.
 fn encode_refusal(core: &Core, refusal: Refusal, peer_state: &State) -> Bytes {
     let view = core.view();
@@ -259,15 +260,15 @@ fn estimate_state_size(core: &Core) -> usize {
     last_encoded_size.max(min_size)
 }
 
-/// Waits until `len` bytes can be reserved from the memory budget for push/pull replies.
+/// Waits until `len` bytes can be reserved from the memory budget for push/pull responses.
 ///
-/// Each join changes the membership table, so each joining node needs a separately encoded reply. Without the
-/// budget, a seed would keep hundreds of replies in memory when thousands of nodes join through it.
+/// Each join changes the membership table, so each joining node needs a separately encoded response. Without the
+/// budget, a seed would keep hundreds of responses in memory when thousands of nodes join through it.
 async fn reserve_memory(node: &TransportContext, len: usize) -> Result<SemaphorePermit<'_>, StreamError> {
     let permits = memory_permits(&node.core, len);
     // Time out before the peer does.
     let max_wait = node.core.config.tcp_timeout / 2;
-    match timeout(max_wait, node.state_reply_memory.acquire_many(permits)).await {
+    match timeout(max_wait, node.state_response_memory.acquire_many(permits)).await {
         Ok(Ok(reservation)) => Ok(reservation),
         Ok(Err(_)) | Err(_) => Err(out_of_memory(&node.core)),
     }
@@ -276,16 +277,16 @@ async fn reserve_memory(node: &TransportContext, len: usize) -> Result<Semaphore
 /// Like [`reserve_memory`], but fails instead of waiting.
 fn try_reserve_memory(node: &TransportContext, len: usize) -> Result<SemaphorePermit<'_>, StreamError> {
     let permits = memory_permits(&node.core, len);
-    node.state_reply_memory.try_acquire_many(permits).map_err(|_| out_of_memory(&node.core))
+    node.state_response_memory.try_acquire_many(permits).map_err(|_| out_of_memory(&node.core))
 }
 
-/// Returns how many permits to reserve from the memory budget for a reply of `len` bytes. The result is capped so
-/// that any single reply fits into the budget.
+/// Returns how many permits to reserve from the memory budget for a response of `len` bytes. The result is capped so
+/// that any single response fits into the budget.
 fn memory_permits(core: &Core, len: usize) -> u32 {
     len.min(core.config.max_state_size).div_ceil(BYTES_PER_MEMORY_PERMIT) as u32
 }
 
-/// Counts a reply for which the memory budget has no room, and returns the error for its stream.
+/// Counts a response for which the memory budget has no room, and returns the error for its stream.
 fn out_of_memory(core: &Core) -> StreamError {
     core.counters.count_drop(DropReason::TooManyStates);
     StreamError::Unserved

@@ -84,20 +84,20 @@ fn function_keeps_the_order_of_local_messages_and_of_two_registrations() {
 fn late_result_does_not_answer_the_next_request_in_its_place() {
     simulate(async {
         let node = node().await;
-        let answers = Arc::<RecordedAnswers>::default();
+        let responses = Arc::<RecordedResponses>::default();
         let (function, _) = recorder(Duration::from_secs(10));
         serve(&node, &function);
 
         deliver(&node, 1, |message| {
-            message.answer = Some(Answer::new(answers.clone(), 1));
+            message.responder = Some(PeerResponder::new(responses.clone(), 1));
             message.deadline = Some(after(Duration::from_secs(2)));
         });
         sleep(Duration::from_secs(5)).await;
         assert_eq!(dropped(&node, "expired"), 1);
 
-        ask(&node, &Number(2), &answers, 2);
+        ask(&node, &Number(2), &responses, 2);
         sleep(Duration::from_secs(20)).await;
-        assert_eq!(answers.take(), [(2, reply(2u32))]);
+        assert_eq!(responses.take(), [(2, responder(2u32))]);
     });
 }
 
@@ -105,15 +105,18 @@ fn late_result_does_not_answer_the_next_request_in_its_place() {
 fn panic_of_a_function_spares_the_rest_of_its_batch() {
     simulate(async {
         let node = node().await;
-        let answers = Arc::<RecordedAnswers>::default();
+        let responses = Arc::<RecordedResponses>::default();
         serve(&node, &handler_fn(async |Number(number)| 6 / number));
 
         for number in [1, 0, 2] {
-            ask(&node, &Number(number), &answers, number.into());
+            ask(&node, &Number(number), &responses, number.into());
         }
         settle().await;
 
-        assert_eq!(answers.take(), [(1, reply(6u32)), (0, HandlerResult::HandlerGone), (2, reply(3u32))]);
+        assert_eq!(
+            responses.take(),
+            [(1, responder(6u32)), (0, HandlerResult::HandlerGone), (2, responder(3u32))]
+        );
         assert_eq!(dropped(&node, "handler_gone"), 1);
     });
 }
@@ -122,7 +125,7 @@ fn panic_of_a_function_spares_the_rest_of_its_batch() {
 fn function_whose_runtime_stops_fails_each_request_once() {
     simulate(async {
         let node = node().await;
-        let answers = Arc::<RecordedAnswers>::default();
+        let responses = Arc::<RecordedResponses>::default();
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let entered = runtime.enter();
         let function = handler_fn(async |Number(_)| pending().await);
@@ -130,16 +133,16 @@ fn function_whose_runtime_stops_fails_each_request_once() {
 
         serve(&node, &function);
         for number in 0..100 {
-            ask(&node, &Number(number), &answers, number.into());
+            ask(&node, &Number(number), &responses, number.into());
         }
         settle().await;
-        assert_eq!(answers.take(), []);
+        assert_eq!(responses.take(), []);
 
         runtime.shutdown_background();
         settle().await;
-        let mut all = answers.take();
-        all.sort_unstable_by_key(|(question, _)| *question);
-        assert_eq!(all, Vec::from_iter((0..100).map(|question| (question, HandlerResult::HandlerGone))));
+        let mut all = responses.take();
+        all.sort_unstable_by_key(|(request, _)| *request);
+        assert_eq!(all, Vec::from_iter((0..100).map(|request| (request, HandlerResult::HandlerGone))));
         assert_eq!(dropped(&node, "handler_gone"), 100);
         assert!(matches!(Target::of(function), Target::Requests(_)), "the function is still listed");
     });

@@ -25,9 +25,9 @@ use tokio::time::sleep;
 use super::*;
 use crate::context::actor_messages::{Backlog, ToDelegates};
 use crate::context::{NodeLocal, NodeShared};
-use crate::messaging::answers::{Answer, AnswerSink, HandlerResult};
 use crate::messaging::context::MessagingContext;
 use crate::messaging::local::MessagingLocal;
+use crate::messaging::responses::{HandlerResult, PeerResponder, ResponseSink};
 use crate::network::{Network, SystemNetwork};
 use crate::public_types::Sender;
 use crate::public_types::peer_message::{FromPeer, PeerMessage};
@@ -69,29 +69,29 @@ pub(crate) async fn node() -> MessagingLocal {
     MessagingLocal::new(local, Arc::new(MessagingContext::new(shared)))
 }
 
-/// Records the answers of handlers.
+/// Records the responses of handlers.
 #[derive(Default)]
-struct RecordedAnswers {
+struct RecordedResponses {
     /// Each response, with the number of its request.
     responses: Mutex<Vec<(u64, HandlerResult)>>,
 }
 
-impl AnswerSink for RecordedAnswers {
-    fn answer(&self, request_number: u64, response: HandlerResult, _: Option<Instant>) -> Option<u64> {
+impl ResponseSink for RecordedResponses {
+    fn respond(&self, request_number: u64, response: HandlerResult, _: Option<Instant>) -> Option<u64> {
         self.responses.lock().unwrap().push((request_number, response));
         None
     }
 }
 
-impl RecordedAnswers {
+impl RecordedResponses {
     /// Returns the responses that have been recorded since the last call.
     fn take(&self) -> Vec<(u64, HandlerResult)> {
         std::mem::take(&mut self.responses.lock().unwrap())
     }
 }
 
-fn reply(value: impl Serialize) -> HandlerResult {
-    HandlerResult::Reply(encoded(&value).into())
+fn responder(value: impl Serialize) -> HandlerResult {
+    HandlerResult::Response(encoded(&value).into())
 }
 
 fn encoded(value: &impl Serialize) -> Bytes {
@@ -108,10 +108,11 @@ fn deliver_from<M: PeerMessage>(
     node: &MessagingLocal,
     from: &Sender,
     msg: &M,
-    answer: Option<Answer>,
+    responder: Option<PeerResponder>,
 ) -> Receipt {
     let bytes = encoded(msg);
-    let incoming = IncomingMessage { answer, ..IncomingMessage::new(from, M::KIND, Payload::Owned(bytes)) };
+    let incoming =
+        IncomingMessage { responder, ..IncomingMessage::new(from, M::KIND, Payload::Owned(bytes)) };
     node.deliver(incoming)
 }
 
@@ -120,22 +121,28 @@ fn tell<M: PeerMessage>(node: &MessagingLocal, msg: &M) -> Receipt {
     deliver_from(node, &peer(), msg, None)
 }
 
-/// Delivers a request, whose response is recorded in `answers` under `number`.
+/// Delivers a request, whose response is recorded in `responses` under `number`.
 fn ask<M: PeerMessage>(
     node: &MessagingLocal,
     msg: &M,
-    answers: &Arc<RecordedAnswers>,
+    responses: &Arc<RecordedResponses>,
     number: u64,
 ) -> Receipt {
-    deliver_from(node, &peer(), msg, Some(Answer::new(answers.clone(), number)))
+    deliver_from(node, &peer(), msg, Some(PeerResponder::new(responses.clone(), number)))
 }
 
 /// Delivers a `Number` request with an optional deadline, and asserts that it is accepted.
-fn ask_until(node: &MessagingLocal, number: u32, answers: Arc<dyn AnswerSink>, deadline: Option<Instant>) {
+fn ask_until(
+    node: &MessagingLocal,
+    number: u32,
+    responses: Arc<dyn ResponseSink>,
+    deadline: Option<Instant>,
+) {
     let from = peer();
     let bytes = Payload::Owned(encoded(&Number(number)));
-    let answer = Some(Answer::new(answers, number.into()));
-    let incoming = IncomingMessage { answer, deadline, ..IncomingMessage::new(&from, Number::KIND, bytes) };
+    let responder = Some(PeerResponder::new(responses, number.into()));
+    let incoming =
+        IncomingMessage { responder, deadline, ..IncomingMessage::new(&from, Number::KIND, bytes) };
     assert_eq!(node.deliver(incoming), Receipt::Taken);
 }
 
@@ -328,13 +335,13 @@ fn serve_numbers(node: &MessagingLocal, subscription_id: u64, pause: Duration) -
 fn request_is_answered_with_the_result_and_a_message_is_not_answered() {
     simulate(async {
         let node = self::node().await;
-        let answers = Arc::<RecordedAnswers>::default();
+        let responses = Arc::<RecordedResponses>::default();
         let received = serve_numbers(&node, 1, Duration::ZERO);
         assert_eq!(tell(&node, &Number(1)), Receipt::Taken);
-        assert_eq!(ask(&node, &Number(2), &answers, 20), Receipt::Taken);
-        assert_eq!(answers.take(), [], "no answer should precede the receipt");
+        assert_eq!(ask(&node, &Number(2), &responses, 20), Receipt::Taken);
+        assert_eq!(responses.take(), [], "no answer should precede the receipt");
         settle().await;
-        assert_eq!((answers.take(), take_seen(&received)), (vec![(20, reply(3u32))], vec![1, 2]));
+        assert_eq!((responses.take(), take_seen(&received)), (vec![(20, responder(3u32))], vec![1, 2]));
     });
 }
 
@@ -425,7 +432,7 @@ fn handler_holds_36_mib_wherever_they_are() {
 fn slow_request_does_not_delay_other_requests() {
     simulate(async {
         let node = self::node().await;
-        let answers = Arc::<RecordedAnswers>::default();
+        let responses = Arc::<RecordedResponses>::default();
         node.register(HandlerRegistration::typed::<After>(
             1,
             0,
@@ -433,17 +440,17 @@ fn slow_request_does_not_delay_other_requests() {
             TestActor::default().start().recipient(),
         ));
         for seconds in [1000, 3, 2] {
-            assert_eq!(ask(&node, &After(seconds), &answers, seconds), Receipt::Taken);
+            assert_eq!(ask(&node, &After(seconds), &responses, seconds), Receipt::Taken);
         }
         sleep(Duration::from_secs(5)).await;
-        assert_eq!(answers.take(), [(2, reply(2u64)), (3, reply(3u64))]);
+        assert_eq!(responses.take(), [(2, responder(2u64)), (3, responder(3u64))]);
         for n in 0..200 {
-            assert_eq!(ask(&node, &After(0), &answers, n), Receipt::Taken);
+            assert_eq!(ask(&node, &After(0), &responses, n), Receipt::Taken);
         }
         settle().await;
-        assert_eq!(answers.take().len(), 200, "one slow request should delay no other request");
+        assert_eq!(responses.take().len(), 200, "one slow request should delay no other request");
         sleep(Duration::from_secs(1000)).await;
-        assert_eq!(answers.take(), [(1000, reply(1000u64))]);
+        assert_eq!(responses.take(), [(1000, responder(1000u64))]);
     });
 }
 
@@ -451,16 +458,16 @@ fn slow_request_does_not_delay_other_requests() {
 fn expired_request_is_not_handled() {
     simulate(async {
         let node = self::node().await;
-        let answers = Arc::<RecordedAnswers>::default();
+        let responses = Arc::<RecordedResponses>::default();
         let received = serve_numbers(&node, 1, Duration::from_secs(10));
 
         // The next requests are in another group of places than the first ones, which have no deadline.
         for number in 0..65 {
-            ask_until(&node, number, answers.clone(), None);
+            ask_until(&node, number, responses.clone(), None);
         }
         settle().await;
-        ask_until(&node, 65, answers.clone(), Some(after(Duration::from_secs(5))));
-        ask_until(&node, 66, answers.clone(), Some(after(Duration::from_secs(5000))));
+        ask_until(&node, 65, responses.clone(), Some(after(Duration::from_secs(5))));
+        ask_until(&node, 66, responses.clone(), Some(after(Duration::from_secs(5000))));
 
         sleep(Duration::from_secs(2000)).await;
         assert_eq!(take_seen(&received), (0..65).chain([66]).collect::<Vec<_>>());
@@ -472,24 +479,26 @@ fn expired_request_is_not_handled() {
 fn message_without_handler_or_unreadable_is_refused_and_counted() {
     simulate(async {
         let node = self::node().await;
-        let answers = Arc::<RecordedAnswers>::default();
-        assert_eq!(ask(&node, &Number(1), &answers, 1), Receipt::NoHandler);
+        let responses = Arc::<RecordedResponses>::default();
+        assert_eq!(ask(&node, &Number(1), &responses, 1), Receipt::NoHandler);
         let received = serve_numbers(&node, 1, Duration::ZERO);
         let give = |bytes: &'static [u8]| {
             let bytes = Bytes::from_static(bytes);
-            let answer = Some(Answer::new(answers.clone(), 2));
+            let responder = Some(PeerResponder::new(responses.clone(), 2));
             let from = &peer();
-            let arrived =
-                IncomingMessage { answer, ..IncomingMessage::new(from, Number::KIND, Payload::Owned(bytes)) };
+            let arrived = IncomingMessage {
+                responder,
+                ..IncomingMessage::new(from, Number::KIND, Payload::Owned(bytes))
+            };
             node.deliver(arrived)
         };
         assert_eq!([give(b""), give(b"\x01\x02"), give(b"\xfb")], [Receipt::Undecodable; 3]);
         let from = &peer();
         for kind in ["", "number/2", "numbe"] {
-            let answer = Some(Answer::new(answers.clone(), 3));
+            let responder = Some(PeerResponder::new(responses.clone(), 3));
             let arrived = IncomingMessage {
                 reliable: false,
-                answer,
+                responder,
                 ..IncomingMessage::new(from, kind, Payload::Borrowed(b"\x05"))
             };
             assert_eq!(node.deliver(arrived), Receipt::NoHandler, "{kind:?}");
@@ -497,7 +506,7 @@ fn message_without_handler_or_unreadable_is_refused_and_counted() {
         assert_eq!((dropped(&node, "undecodable"), dropped(&node, "no_handler")), (3, 4));
         assert_eq!(give(b"\x05"), Receipt::Taken);
         settle().await;
-        assert_eq!((take_seen(&received), answers.take()), (vec![5], vec![(2, reply(6u32))]));
+        assert_eq!((take_seen(&received), responses.take()), (vec![5], vec![(2, responder(6u32))]));
     });
 }
 
@@ -507,7 +516,7 @@ fn panic_loses_only_the_message_that_caused_it() {
 
     simulate(async {
         let node = self::node().await;
-        let answers = Arc::<RecordedAnswers>::default();
+        let responses = Arc::<RecordedResponses>::default();
         let supervisor = node.local.supervisor.get().unwrap();
         let received = Rc::new(RefCell::new(Vec::new()));
         let kept = received.clone();
@@ -517,12 +526,12 @@ fn panic_loses_only_the_message_that_caused_it() {
 
         for trouble in [Read, Handle, Write, Refuse, Lengthen, Drop] {
             let receipt = if trouble == Read { Receipt::Undecodable } else { Receipt::Taken };
-            assert_eq!(ask(&node, &trouble, &answers, 1), receipt);
+            assert_eq!(ask(&node, &trouble, &responses, 1), receipt);
             assert_eq!(tell(&node, &trouble), receipt);
-            assert_eq!(ask(&node, &Nowhere, &answers, 2), Receipt::Taken);
+            assert_eq!(ask(&node, &Nowhere, &responses, 2), Receipt::Taken);
             settle().await;
-            let mut all = answers.take();
-            assert_eq!(all.pop(), Some((2, reply(Nowhere))), "{trouble:?}");
+            let mut all = responses.take();
+            assert_eq!(all.pop(), Some((2, responder(Nowhere))), "{trouble:?}");
             let report = all.pop().map(|(_, report)| report);
             match trouble {
                 Read => assert_eq!(report, None),
@@ -543,7 +552,7 @@ fn panic_loses_only_the_message_that_caused_it() {
 fn stopped_handler_fails_all_waiting_requests() {
     simulate(async {
         let node = self::node().await;
-        let answers = Arc::<RecordedAnswers>::default();
+        let responses = Arc::<RecordedResponses>::default();
         let actor = TestActor { pause: Duration::from_secs(1), ..TestActor::default() }.start();
         node.register(HandlerRegistration::typed::<Number>(1, 0, None, actor.clone().recipient()));
         for n in 0..100 {
@@ -551,19 +560,19 @@ fn stopped_handler_fails_all_waiting_requests() {
                 settle().await;
                 actor.do_send(Stop);
             }
-            assert_eq!(ask(&node, &Number(n), &answers, u64::from(n)), Receipt::Taken);
+            assert_eq!(ask(&node, &Number(n), &responses, u64::from(n)), Receipt::Taken);
         }
         sleep(Duration::from_secs(200)).await;
-        let all = answers.take();
+        let all = responses.take();
         let answered = all.iter().filter(|(_, answered)| *answered != HandlerResult::HandlerGone).count();
-        let mut questions: Vec<_> = all.iter().map(|(question, _)| *question).collect();
-        questions.sort_unstable();
-        assert_eq!(questions, (0..100).collect::<Vec<_>>());
+        let mut requests: Vec<_> = all.iter().map(|(request, _)| *request).collect();
+        requests.sort_unstable();
+        assert_eq!(requests, (0..100).collect::<Vec<_>>());
         assert_eq!((answered, dropped(&node, "handler_gone")), (65, 35));
-        assert_eq!(ask(&node, &Number(1), &answers, 1), Receipt::NoHandler);
+        assert_eq!(ask(&node, &Number(1), &responses, 1), Receipt::NoHandler);
         assert!(node.handlers.table.read().typed.is_empty(), "the stopped handler should be removed");
         assert_eq!(*node.local.pumps.borrow(), 0);
-        assert_eq!(answers.take(), []);
+        assert_eq!(responses.take(), []);
     });
 }
 
@@ -617,7 +626,7 @@ fn revoked_actor_or_function_skips_its_mailbox() {
     for is_function in [false, true] {
         simulate(async {
             let node = self::node().await;
-            let answers = Arc::<RecordedAnswers>::default();
+            let responses = Arc::<RecordedResponses>::default();
             let actor = TestActor { pause: Duration::from_millis(10), ..TestActor::default() };
             let received = actor.seen.clone();
             let actor = actor.start();
@@ -628,7 +637,7 @@ fn revoked_actor_or_function_skips_its_mailbox() {
             };
             node.register(HandlerRegistration::typed(1, 0, None, handler));
             for n in 0..1000 {
-                ask(&node, &Number(n), &answers, u64::from(n));
+                ask(&node, &Number(n), &responses, u64::from(n));
             }
             settle().await;
 
@@ -637,7 +646,8 @@ fn revoked_actor_or_function_skips_its_mailbox() {
             // The function has already passed its second call to the actor.
             assert_eq!(take_seen(&received).len(), if is_function { 2 } else { 1 });
 
-            let gone = answers.take().into_iter().filter(|(_, result)| *result == HandlerResult::HandlerGone);
+            let gone =
+                responses.take().into_iter().filter(|(_, result)| *result == HandlerResult::HandlerGone);
             assert_eq!((gone.count(), dropped(&node, "handler_gone")), (999, 999));
             assert_eq!((*node.local.pumps.borrow(), node.core.intake.unfinished()), (0, 0));
         });
@@ -648,15 +658,15 @@ fn revoked_actor_or_function_skips_its_mailbox() {
 fn places_of_a_burst_are_freed_while_the_handler_stays_busy() {
     simulate(async {
         let node = self::node().await;
-        let answers = Arc::<RecordedAnswers>::default();
+        let responses = Arc::<RecordedResponses>::default();
         let actor = TestActor::default().start();
         node.register(HandlerRegistration::typed::<After>(1, 0, None, actor.clone().recipient()));
-        ask(&node, &After(1000), &answers, 0);
+        ask(&node, &After(1000), &responses, 0);
         for _ in 0..5000 {
-            ask(&node, &After(1), &answers, 0);
+            ask(&node, &After(1), &responses, 0);
         }
         sleep(Duration::from_secs(2)).await;
-        assert_eq!(answers.take().len(), 5000);
+        assert_eq!(responses.take().len(), 5000);
 
         let route = node.handlers.table.open_route(HandlerName::of(After::KIND)).unwrap();
         assert_eq!(route.queue.as_ref().unwrap().place_count(), 128);

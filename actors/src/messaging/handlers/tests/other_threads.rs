@@ -7,9 +7,9 @@ use tokio::sync::Notify;
 
 use super::*;
 
-/// Records each answer with the thread that sent it.
+/// Records each response with the thread that sent it.
 #[derive(Default)]
-struct ThreadAnswers {
+struct ThreadResponses {
     responses: Mutex<Vec<RecordedResponse>>,
     recorded: Notify,
 }
@@ -20,8 +20,8 @@ struct RecordedResponse {
     thread: ThreadId,
 }
 
-impl AnswerSink for ThreadAnswers {
-    fn answer(&self, request_number: u64, result: HandlerResult, _: Option<Instant>) -> Option<u64> {
+impl ResponseSink for ThreadResponses {
+    fn respond(&self, request_number: u64, result: HandlerResult, _: Option<Instant>) -> Option<u64> {
         let thread = thread::current().id();
         self.responses.lock().unwrap().push(RecordedResponse { request_number, result, thread });
         self.recorded.notify_one();
@@ -29,7 +29,7 @@ impl AnswerSink for ThreadAnswers {
     }
 }
 
-impl ThreadAnswers {
+impl ThreadResponses {
     /// Waits until `count` responses have been recorded, and returns them.
     async fn wait_for(&self, count: usize) -> Vec<RecordedResponse> {
         loop {
@@ -66,7 +66,7 @@ impl Handler<Number> for StoppingCounter {
 /// A node whose [`StoppingCounter`] runs on a separate arbiter.
 struct Fixture {
     node: MessagingLocal,
-    answers: Arc<ThreadAnswers>,
+    responses: Arc<ThreadResponses>,
     seen: Arc<Mutex<Vec<u32>>>,
     arbiter: Arbiter,
 }
@@ -85,14 +85,14 @@ async fn ask_elsewhere(last: u32) -> Fixture {
     arbiter.spawn_fn(move || {
         let _ = released.recv();
     });
-    let answers = Arc::<ThreadAnswers>::default();
+    let responses = Arc::<ThreadResponses>::default();
     for number in 0..1000 {
-        ask_until(&node, number, answers.clone(), None);
+        ask_until(&node, number, responses.clone(), None);
     }
     settle().await;
     drop(release);
 
-    Fixture { node, answers, seen, arbiter }
+    Fixture { node, responses, seen, arbiter }
 }
 
 /// Waits until all pumps have ended.
@@ -103,18 +103,18 @@ async fn pumps_end(node: &NodeLocal) {
 #[test]
 fn pump_moves_to_the_thread_of_its_handler_and_keeps_the_order() {
     simulate(async {
-        let Fixture { node, answers, seen, arbiter } = ask_elsewhere(u32::MAX).await;
-        let all = answers.wait_for(1000).await;
+        let Fixture { node, responses, seen, arbiter } = ask_elsewhere(u32::MAX).await;
+        let all = responses.wait_for(1000).await;
         assert_eq!(*seen.lock().unwrap(), (0..1000).collect::<Vec<_>>());
-        assert!(all.iter().all(|response| response.result == reply(response.request_number as u32)));
+        assert!(all.iter().all(|response| response.result == responder(response.request_number as u32)));
 
         // Later messages are pumped on the handler's thread.
         let node_thread = thread::current().id();
         for n in 1000..1100 {
-            let answer = Answer::new(answers.clone(), n);
-            deliver_from(&node, &peer(), &Number(n as u32), Some(answer));
+            let responder = PeerResponder::new(responses.clone(), n);
+            deliver_from(&node, &peer(), &Number(n as u32), Some(responder));
         }
-        assert!(answers.wait_for(100).await.iter().all(|response| response.thread != node_thread));
+        assert!(responses.wait_for(100).await.iter().all(|response| response.thread != node_thread));
 
         // The handler still receives its queued messages after the node closes.
         tell(&node, &Number(1100));
@@ -128,8 +128,8 @@ fn pump_moves_to_the_thread_of_its_handler_and_keeps_the_order() {
 #[test]
 fn stopped_handler_on_another_thread_fails_each_request_once() {
     simulate(async {
-        let Fixture { node, answers, seen, arbiter } = ask_elsewhere(500).await;
-        let mut all = answers.wait_for(1000).await;
+        let Fixture { node, responses, seen, arbiter } = ask_elsewhere(500).await;
+        let mut all = responses.wait_for(1000).await;
         pumps_end(&node.local).await;
 
         all.sort_unstable_by_key(|response| response.request_number);
@@ -137,8 +137,8 @@ fn stopped_handler_on_another_thread_fails_each_request_once() {
         let answered = all.iter().filter(|response| response.result != HandlerResult::HandlerGone).count();
         assert_eq!((answered, seen.lock().unwrap().len()), (501, 501));
         assert_eq!(dropped(&node, "handler_gone"), 499);
-        let answer = Answer::new(answers.clone(), 1);
-        assert_eq!(deliver_from(&node, &peer(), &Number(1), Some(answer)), Receipt::NoHandler);
+        let responder = PeerResponder::new(responses.clone(), 1);
+        assert_eq!(deliver_from(&node, &peer(), &Number(1), Some(responder)), Receipt::NoHandler);
         arbiter.stop();
     });
 }
@@ -169,7 +169,7 @@ impl Handler<Number> for Blocker {
 fn request_that_expires_while_the_thread_is_blocked_is_not_handled() {
     simulate(async {
         let node = node().await;
-        let answers = Arc::<ThreadAnswers>::default();
+        let responses = Arc::<ThreadResponses>::default();
         let arbiter = Arbiter::new();
         let seen = Arc::<Mutex<Vec<u32>>>::default();
         let (release, resume) = mpsc::channel();
@@ -179,7 +179,7 @@ fn request_that_expires_while_the_thread_is_blocked_is_not_handled() {
 
         let deadline = Some(Instant::now() + Duration::from_millis(300));
         for (n, deadline) in [(1, None), (2, None), (11, deadline), (12, None), (13, deadline)] {
-            ask_until(&node, n, answers.clone(), deadline);
+            ask_until(&node, n, responses.clone(), deadline);
         }
         settle().await;
 
@@ -190,7 +190,7 @@ fn request_that_expires_while_the_thread_is_blocked_is_not_handled() {
         block_until(|| progress(&node) == 2);
 
         release.send(()).unwrap();
-        let responses = answers.wait_for(3).await;
+        let responses = responses.wait_for(3).await;
         let answered: Vec<_> = responses.iter().map(|response| response.request_number).collect();
         assert_eq!((&answered, &*seen.lock().unwrap()), (&vec![1, 2, 12], &vec![1, 2, 12]));
         block_until(|| dropped(&node, "expired") == 2);
@@ -253,7 +253,7 @@ impl PeerMessage for Wait {
 fn sync_arbiter_gets_64_messages_at_a_time_after_its_first_result() {
     simulate(async {
         let node = node().await;
-        let answers = Arc::<ThreadAnswers>::default();
+        let responses = Arc::<ThreadResponses>::default();
         let pool = actix::SyncArbiter::start(1, || Pool);
         node.register(HandlerRegistration::typed::<Wait>(1, 0, None, pool.recipient()));
         let route = node.handlers.table.open_route(HandlerName::of(Wait::KIND)).unwrap();
@@ -261,13 +261,13 @@ fn sync_arbiter_gets_64_messages_at_a_time_after_its_first_result() {
         for queued in [0, 200 - 64] {
             let gate = POOL_GATE.lock();
             for number in 0..200 {
-                deliver_from(&node, &peer(), &Wait, Some(Answer::new(answers.clone(), number)));
+                deliver_from(&node, &peer(), &Wait, Some(PeerResponder::new(responses.clone(), number)));
             }
             settle().await;
             assert_eq!(route.queue.as_ref().unwrap().len(), queued);
 
             drop(gate);
-            answers.wait_for(200).await;
+            responses.wait_for(200).await;
         }
     });
 }

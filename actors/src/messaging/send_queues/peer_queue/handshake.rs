@@ -1,4 +1,4 @@
-//! The handshake of a link's connection. This node sends a hello, and the peer replies with a welcome. The
+//! The handshake of a link's connection. This node sends a hello, and the peer responds with a welcome. The
 //! welcome reports which messages the peer has received and which size limits the peer has.
 
 use std::net::SocketAddr;
@@ -33,7 +33,7 @@ impl Link {
         }
     }
 
-    /// Processes the peer's handshake reply, `welcome`. Marks the connection as established, and requeues the
+    /// Processes the peer's handshake response, `welcome`. Marks the connection as established, and requeues the
     /// messages that the peer has not received.
     pub(crate) fn apply_welcome(
         &self,

@@ -155,7 +155,7 @@ struct LinkState {
 impl LinkState {
     /// Removes the sent requests whose callers have stopped waiting.
     fn remove_abandoned_requests(&mut self) {
-        self.requests.retain(|request| !request.reply.is_closed());
+        self.requests.retain(|request| !request.responder.is_closed());
     }
 
     fn is_idle(&self, carrier: Carrier) -> bool {
@@ -391,11 +391,11 @@ impl Link {
         let mut has_written_request = false;
         while let Some((lane, number, outbound)) = queue.next(carrier) {
             has_written = true;
-            // When a request is first written, its reply channel moves to `requests`, where the response finds it.
-            if let DeliveryReport::Ask(reply) = &mut outbound.report
-                && let Some(reply) = reply.take()
+            // When a request is first written, its response channel moves to `requests`, where the response finds it.
+            if let DeliveryReport::Ask(responder) = &mut outbound.report
+                && let Some(responder) = responder.take()
             {
-                requests.push((lane, number), PendingRequest { handler: outbound.kind.handler(), reply });
+                requests.push((lane, number), PendingRequest { handler: outbound.kind.handler(), responder });
                 *unsent_requests -= 1;
                 has_written_request = true;
             }

@@ -11,19 +11,19 @@ use memberlist_protocol::wire::link::AnswerKind;
 
 use super::pending::{MessageId, PendingTable};
 use super::{Link, LinkState};
-use crate::messaging::answers;
 use crate::messaging::message_bytes::MessageBytes;
+use crate::messaging::responses;
 use crate::messaging::send_queues::delivery::DeliveryReport;
 use crate::messaging::send_queues::message::{EndedMessages, OutboundMessage, result_for_sender};
 use crate::metrics::DropReason;
 use crate::public_types::{AskError, Cause, NotSent};
-use crate::runtime::{Core, Reply};
+use crate::runtime::{Core, ResponseSender};
 
 pub(super) type PendingRequests = PendingTable<PendingRequest>;
 
 pub(super) struct PendingRequest {
     pub(super) handler: HandlerName<'static>,
-    pub(super) reply: Reply<Result<MessageBytes, AskError>>,
+    pub(super) responder: ResponseSender<Result<MessageBytes, AskError>>,
 }
 
 impl Link {
@@ -45,7 +45,7 @@ impl Link {
 
         let is_duplicate = response_number < state.next_response;
         if is_duplicate {
-            core.counters.count_drop(DropReason::AnswerUnheard);
+            core.counters.count_drop(DropReason::ResponseUnheard);
             return Ok(state.next_response);
         }
 
@@ -80,12 +80,12 @@ impl Link {
         let request = state.requests.remove(request_id);
         drop(state);
 
-        let Some(PendingRequest { reply, .. }) = request else {
-            core.counters.count_drop(DropReason::AnswerUnheard);
+        let Some(PendingRequest { responder, .. }) = request else {
+            core.counters.count_drop(DropReason::ResponseUnheard);
             return;
         };
-        let response = answers::decode(kind, payload());
-        let _ = reply.send(response);
+        let response = responses::decode(kind, payload());
+        let _ = responder.send(response);
 
         if may_have_waiters {
             self.capacity_freed.notify_waiters();
@@ -111,9 +111,9 @@ pub(super) fn end_message(
     let result = result_for_sender(outcome);
     if let DeliveryReport::Ask(_) = outbound.report
         && let Err(not_sent) = result
-        && let Some(PendingRequest { reply, .. }) = requests.remove(id)
+        && let Some(PendingRequest { responder, .. }) = requests.remove(id)
     {
-        let _ = reply.send(Err(AskError::NotSent(not_sent)));
+        let _ = responder.send(Err(AskError::NotSent(not_sent)));
     }
 
     let (lane, _) = id;
@@ -122,8 +122,8 @@ pub(super) fn end_message(
 
 /// Fails all pending requests with an unknown outcome, because the peer may have handled them.
 pub(super) fn fail_requests(requests: PendingRequests, cause: Cause) {
-    for PendingRequest { reply, .. } in requests.into_values() {
+    for PendingRequest { responder, .. } in requests.into_values() {
         let error = AskError::NotSent(NotSent::Unknown(cause));
-        let _ = reply.send(Err(error));
+        let _ = responder.send(Err(error));
     }
 }

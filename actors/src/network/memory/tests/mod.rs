@@ -817,7 +817,7 @@ fn network_can_be_reused_in_another_runtime() {
 
 #[test]
 fn waker_may_call_back_into_the_network() {
-    /// A waker that receives and answers a datagram inside `wake`.
+    /// A waker that receives and responds to a datagram inside `wake`.
     struct Eager {
         endpoint: Arc<dyn Endpoint>,
         received: Mutex<Vec<u8>>,
@@ -1391,7 +1391,7 @@ fn stopped_process_keeps_datagrams_but_frozen_host_loses_them() {
     simulate(async {
         let network = MemoryNetwork::new(1);
         let (a, _) = pair(&network, 10).await;
-        for (frozen, answers) in [(false, Some(b"kept".to_vec())), (true, None)] {
+        for (frozen, responses) in [(false, Some(b"kept".to_vec())), (true, None)] {
             let addr = host(3 + u8::from(frozen));
             let timer = serve(&network, addr).await;
             tokio::time::sleep(ms(50)).await;
@@ -1408,7 +1408,7 @@ fn stopped_process_keeps_datagrams_but_frozen_host_loses_them() {
             } else {
                 network.continue_process(addr);
             }
-            assert_eq!(received_within(&a, 11).await, answers);
+            assert_eq!(received_within(&a, 11).await, responses);
             assert_eq!(timer.load(Ordering::Relaxed), 5_050, "the overdue timer fires immediately on resume");
             a.try_send(b"next", addr).unwrap();
             assert_eq!(received_within(&a, 21).await.unwrap(), b"next");

@@ -226,9 +226,9 @@ impl SlotState {
     /// it is not the owner.
     pub(crate) fn may_release(&self, mode: PlacementMode, requester: &HostId) -> bool {
         let is_owner = self.owner.as_ref() == Some(requester);
-        // Without custody, a release transfers no responsibility, so best-effort placement answers any host.
-        let answers_any_host = mode == PlacementMode::BestEffort && !self.has_custody();
-        self.phase == Phase::Elsewhere && !self.is_draining && (is_owner || answers_any_host)
+        // Without custody, a release transfers no responsibility, so best-effort placement responds to any host.
+        let responds_to_any_host = mode == PlacementMode::BestEffort && !self.has_custody();
+        self.phase == Phase::Elsewhere && !self.is_draining && (is_owner || responds_to_any_host)
     }
 
     /// Releases the slot to `requester`, together with its states. The states also stay here, because the response

@@ -23,8 +23,8 @@ use memberlist_protocol::wire::link::{AnswerKind, DeliveryMode, Frame, MessageFr
 
 use super::buffers::WriteBuffer;
 use super::connection::reconnect_window;
-use crate::messaging::answers::{Answer, AnswerSink, HandlerResult, ResponseState, report_lost};
 use crate::messaging::message_bytes::MessageBytes;
+use crate::messaging::responses::{HandlerResult, PeerResponder, ResponseSink, ResponseState, report_lost};
 use crate::runtime::inbox::keep_waker;
 use crate::runtime::{Core, now};
 
@@ -49,7 +49,7 @@ const DEPTH_FACTOR: usize = 4;
 /// The number of low bits that hold the lane in a packed request ID.
 const LANE_BITS: u32 = 2;
 
-/// Combines the lane and the sequence number of a request into the one number that an [`Answer`] holds.
+/// Combines the lane and the sequence number of a request into the one number that an [`PeerResponder`] holds.
 #[inline]
 pub(super) fn pack_request_id(lane: Lane, number: u64) -> u64 {
     (number << LANE_BITS) | u64::from(lane.byte())
@@ -63,18 +63,18 @@ pub(super) fn unpack_request_id(request_id: u64) -> (Lane, u64) {
     (lane, request_id >> LANE_BITS)
 }
 
-pub(super) struct AnswerBox {
-    queue: Mutex<AnswerQueue>,
+pub(super) struct ResponseBox {
+    queue: Mutex<ResponseQueue>,
     core: Arc<Core>,
     peer: NodeId,
 }
 
-struct AnswerQueue {
+struct ResponseQueue {
     /// The responses that are unsent or unacknowledged. They all use the ordered lane, whatever the lane of their
     /// request.
-    send_queue: LinkSender<QueuedAnswer>,
+    send_queue: LinkSender<QueuedResponse>,
     /// The responses that do not fit into `send_queue`, with their deadlines.
-    waiting: VecDeque<(QueuedAnswer, Option<Instant>)>,
+    waiting: VecDeque<(QueuedResponse, Option<Instant>)>,
     waiting_bytes: usize,
     /// The ticket of the first waiting response. Tickets are consecutive.
     first_ticket: u64,
@@ -88,14 +88,14 @@ struct AnswerQueue {
     max_response_size: usize,
 }
 
-struct QueuedAnswer {
+struct QueuedResponse {
     request_lane: Lane,
     request_number: u64,
     kind: AnswerKind,
     bytes: MessageBytes,
 }
 
-impl AnswerQueue {
+impl ResponseQueue {
     fn is_stalled(&self) -> bool {
         now() >= self.unread_since + STALL_TIMEOUT
     }
@@ -105,18 +105,18 @@ impl AnswerQueue {
         *deadline <= now()
     }
 
-    fn pop_waiting(&mut self) -> Option<QueuedAnswer> {
-        let (answer, _) = self.waiting.pop_front()?;
-        self.waiting_bytes -= answer.bytes.len();
+    fn pop_waiting(&mut self) -> Option<QueuedResponse> {
+        let (response, _) = self.waiting.pop_front()?;
+        self.waiting_bytes -= response.bytes.len();
         self.first_ticket += 1;
-        Some(answer)
+        Some(response)
     }
 }
 
-impl AnswerBox {
+impl ResponseBox {
     pub(super) fn new(core: &Arc<Core>, peer: &NodeId) -> Arc<Self> {
         let depth = core.config.peer_queue_depth.saturating_mul(DEPTH_FACTOR);
-        let queue = AnswerQueue {
+        let queue = ResponseQueue {
             send_queue: LinkSender::new(depth, core.config.peer_queue_bytes),
             waiting: VecDeque::new(),
             waiting_bytes: 0,
@@ -129,7 +129,7 @@ impl AnswerBox {
         Arc::new(Self { queue: Mutex::new(queue), core: core.clone(), peer: peer.clone() })
     }
 
-    fn lock(&self) -> MutexGuard<'_, AnswerQueue> {
+    fn lock(&self) -> MutexGuard<'_, ResponseQueue> {
         lock(&self.queue)
     }
 
@@ -139,14 +139,14 @@ impl AnswerBox {
         self: &Arc<Self>,
         core: &Core,
         frame: &MessageFrame<'_>,
-    ) -> Option<(Answer, Instant)> {
+    ) -> Option<(PeerResponder, Instant)> {
         let deadline = match frame.mode {
             DeliveryMode::RequestUntil(reading) => core.clock.instant_of(reading),
             DeliveryMode::RequestWithin(millis) => now() + Duration::from_millis(millis.into()),
             DeliveryMode::OneWay | DeliveryMode::Broadcast => return None,
         };
         let request_id = pack_request_id(frame.lane, frame.number);
-        Some((Answer::new(self.clone(), request_id), deadline))
+        Some((PeerResponder::new(self.clone(), request_id), deadline))
     }
 
     /// Prepares the response queue for a new connection. `hello` is the peer's handshake message. It states
@@ -206,22 +206,22 @@ impl AnswerBox {
         self.lock().unread_since = now();
     }
 
-    /// Writes queued answers to `out`, and returns whether there were any. If there were none, `waker` is
-    /// woken when an answer is queued.
+    /// Writes queued responses to `out`, and returns whether there were any. If there were none, `waker` is
+    /// woken when a response is queued.
     pub(super) fn write_queued(&self, waker: &Waker, out: &mut WriteBuffer) -> bool {
         let mut queue = self.lock();
         let mut has_written = false;
         while !out.is_full()
-            && let Some((_, number, answer)) = queue.send_queue.next(Carrier::Main)
+            && let Some((_, number, response)) = queue.send_queue.next(Carrier::Main)
         {
             let header = Frame::Answer {
                 number,
-                lane: answer.request_lane,
-                question: answer.request_number,
-                how: answer.kind,
+                lane: response.request_lane,
+                question: response.request_number,
+                how: response.kind,
                 payload: &[],
             };
-            out.push(&answer.bytes, |out| frames::begin(&header, answer.bytes.len(), out));
+            out.push(&response.bytes, |out| frames::begin(&header, response.bytes.len(), out));
             has_written = true;
         }
 
@@ -234,14 +234,14 @@ impl AnswerBox {
     /// Returns the number of bytes with which a response counts towards the limit of the send queue. A short response
     /// is free. No response costs more than the whole limit, so that each one fits into an empty queue.
     #[inline]
-    fn cost(&self, answer: &QueuedAnswer) -> usize {
-        let len = answer.bytes.len();
+    fn cost(&self, response: &QueuedResponse) -> usize {
+        let len = response.bytes.len();
         if len <= MAX_SHORT_BYTES { 0 } else { len.min(self.core.config.peer_queue_bytes) }
     }
 
     /// Moves waiting responses to the send queue after an acknowledgement, and drops those that have expired. The
     /// acknowledgement also shows that the peer is reading, so `unread_since` is reset.
-    fn refill(&self, queue: &mut AnswerQueue) {
+    fn refill(&self, queue: &mut ResponseQueue) {
         while !queue.waiting.is_empty() {
             queue.unread_since = now();
             self.drop_expired(queue);
@@ -251,13 +251,13 @@ impl AnswerBox {
             if !queue.send_queue.has_room(cost) {
                 return;
             }
-            if let Some(answer) = queue.pop_waiting() {
-                let _ = queue.send_queue.push(Lane::Ordered, answer, cost);
+            if let Some(response) = queue.pop_waiting() {
+                let _ = queue.send_queue.push(Lane::Ordered, response, cost);
             }
         }
     }
 
-    fn drop_expired(&self, queue: &mut AnswerQueue) {
+    fn drop_expired(&self, queue: &mut ResponseQueue) {
         while queue.has_first_waiting_expired() {
             queue.pop_waiting();
             let reason = "it expired behind other responses, which fill peer_queue_bytes";
@@ -267,7 +267,7 @@ impl AnswerBox {
 
     /// Drops the waiting responses that have expired. Refuses those that exceed the limit for a stalled peer, and all
     /// of them if the peer can no longer resume its link.
-    fn end_useless_responses(&self, queue: &mut AnswerQueue) {
+    fn end_useless_responses(&self, queue: &mut ResponseQueue) {
         self.drop_expired(queue);
 
         // A concurrent actor can return any number of responses before the peer counts as stalled.
@@ -276,16 +276,16 @@ impl AnswerBox {
                 .waiting
                 .front()
                 .is_some_and(|(first, _)| queue.waiting_bytes - first.bytes.len() >= MAX_STALLED_BYTES)
-            && let Some(answer) = queue.pop_waiting()
+            && let Some(response) = queue.pop_waiting()
         {
-            self.refuse(queue, answer, TOO_MANY_WAITING);
+            self.refuse(queue, response, TOO_MANY_WAITING);
         }
 
         let has_peer_given_up = now() >= queue.unread_since + reconnect_window(&self.core.config);
         if has_peer_given_up {
             let reason = "reply dropped: the requester read nothing for over link_window";
-            while let Some(answer) = queue.pop_waiting() {
-                self.refuse(queue, answer, reason);
+            while let Some(response) = queue.pop_waiting() {
+                self.refuse(queue, response, reason);
             }
         }
     }
@@ -294,8 +294,8 @@ impl AnswerBox {
     #[cold]
     fn add_waiting(
         &self,
-        queue: &mut AnswerQueue,
-        answer: QueuedAnswer,
+        queue: &mut ResponseQueue,
+        response: QueuedResponse,
         deadline: Option<Instant>,
     ) -> Option<u64> {
         if queue.waiting.is_empty() {
@@ -305,49 +305,49 @@ impl AnswerBox {
         let is_full = queue.waiting.len() >= MAX_WAITING
             || (queue.is_stalled() && queue.waiting_bytes >= MAX_STALLED_BYTES);
         if is_full {
-            self.refuse(queue, answer, TOO_MANY_WAITING);
+            self.refuse(queue, response, TOO_MANY_WAITING);
             return None;
         }
 
         let ticket = queue.first_ticket + queue.waiting.len() as u64;
-        queue.waiting_bytes += answer.bytes.len();
-        queue.waiting.push_back((answer, deadline));
+        queue.waiting_bytes += response.bytes.len();
+        queue.waiting.push_back((response, deadline));
         Some(ticket)
     }
 
     /// Replaces a response with a short error, if the send queue has room for that.
     #[cold]
-    fn refuse(&self, queue: &mut AnswerQueue, answer: QueuedAnswer, reason: &str) {
+    fn refuse(&self, queue: &mut ResponseQueue, response: QueuedResponse, reason: &str) {
         report_lost(&self.core, &self.peer, reason);
-        let error = QueuedAnswer { kind: AnswerKind::Unfit, bytes: reason.as_bytes().into(), ..answer };
+        let error = QueuedResponse { kind: AnswerKind::Unfit, bytes: reason.as_bytes().into(), ..response };
         let _ = queue.send_queue.push(Lane::Ordered, error, 0);
     }
 }
 
-impl AnswerSink for AnswerBox {
+impl ResponseSink for ResponseBox {
     /// Refuses the response if it is too large, and otherwise queues it or lets it wait. Only a response that waits has
     /// a ticket.
-    fn answer(&self, request_id: u64, result: HandlerResult, deadline: Option<Instant>) -> Option<u64> {
+    fn respond(&self, request_id: u64, result: HandlerResult, deadline: Option<Instant>) -> Option<u64> {
         result.report_if_unfit(&self.core, &self.peer);
         let (kind, bytes) = result.split();
         let len = bytes.len();
         let (request_lane, request_number) = unpack_request_id(request_id);
-        let answer = QueuedAnswer { request_lane, request_number, kind, bytes };
-        let cost = self.cost(&answer);
+        let response = QueuedResponse { request_lane, request_number, kind, bytes };
+        let cost = self.cost(&response);
 
         let mut queue = self.lock();
         let ticket = if len > queue.max_response_size {
             let reason =
                 format!("reply too large for the requester: {len} bytes (max {})", queue.max_response_size);
-            self.refuse(&mut queue, answer, &reason);
+            self.refuse(&mut queue, response, &reason);
             None
         } else if cost > 0 && !queue.waiting.is_empty() {
             // Only short responses, which cost nothing, may overtake the waiting responses.
-            self.add_waiting(&mut queue, answer, deadline)
+            self.add_waiting(&mut queue, response, deadline)
         } else {
-            match queue.send_queue.push(Lane::Ordered, answer, cost) {
+            match queue.send_queue.push(Lane::Ordered, response, cost) {
                 Ok(()) => None,
-                Err((_, answer)) => self.add_waiting(&mut queue, answer, deadline),
+                Err((_, response)) => self.add_waiting(&mut queue, response, deadline),
             }
         };
         let waker = queue.waker.take();

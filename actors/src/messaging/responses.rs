@@ -1,7 +1,7 @@
-//! Carries the response (or *answer*) to a peer's request from the handler back to the peer.
+//! Carries the response to a peer's request from the handler back to the peer.
 //!
-//! The handler's result is encoded as a [`HandlerResult`], and an [`Answer`] passes it to the [`AnswerSink`] of the
-//! request's link. On the requesting node, [`decode`] turns it into the caller's result.
+//! The handler's result is encoded as a [`HandlerResult`], and an [`PeerResponder`] passes it to the [`ResponseSink`]
+//! of the request's link. On the requesting node, [`decode`] turns it into the caller's result.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -27,18 +27,18 @@ use crate::supervisor::catch;
 /// Maximum length of a peer's reason for a missing result. The cause follows the full name of the result type.
 const MAX_REASON_BYTES: usize = 1024;
 
-/// The ID of a node, paired with a future that resolves to that node's answer.
-pub(crate) type PendingAnswer<'a, A> = (NodeId, Pin<Box<dyn Future<Output = A> + Send + 'a>>);
+/// The ID of a node, paired with a future that resolves to that node's response.
+pub(crate) type AwaitedResponse<'a, A> = (NodeId, Pin<Box<dyn Future<Output = A> + Send + 'a>>);
 
-/// Removes and returns the first answer that is ready.
+/// Removes and returns the first response that is ready.
 pub(crate) fn poll_first<A>(
-    pending: &mut Vec<PendingAnswer<'_, A>>,
+    pending: &mut Vec<AwaitedResponse<'_, A>>,
     cx: &mut Context<'_>,
 ) -> Poll<(NodeId, A)> {
     for (index, (_, future)) in pending.iter_mut().enumerate() {
-        if let Poll::Ready(answer) = future.as_mut().poll(cx) {
+        if let Poll::Ready(response) = future.as_mut().poll(cx) {
             let (node, _) = pending.swap_remove(index);
-            return Poll::Ready((node, answer));
+            return Poll::Ready((node, response));
         }
     }
     Poll::Pending
@@ -48,7 +48,7 @@ pub(crate) fn poll_first<A>(
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum HandlerResult {
     /// The handler's encoded result.
-    Reply(MessageBytes),
+    Response(MessageBytes),
     /// The handler has stopped or panicked.
     HandlerGone,
     /// The result cannot be encoded or is too large. The string gives the reason.
@@ -102,7 +102,7 @@ impl HandlerResult {
         });
 
         match encoded {
-            Ok(Ok(bytes)) if bytes.len() <= max => Self::Reply(bytes),
+            Ok(Ok(bytes)) if bytes.len() <= max => Self::Response(bytes),
             Ok(Ok(bytes)) => Self::Unencodable(format!("reply too large: {} bytes (max {max})", bytes.len())),
             Ok(Err(reason)) | Err(reason) => Self::Unencodable(reason),
         }
@@ -116,11 +116,11 @@ impl HandlerResult {
         }
     }
 
-    /// Returns the answer's kind and payload for the wire.
+    /// Returns the response's kind and payload for the wire.
     #[inline]
     pub(crate) fn split(self) -> (AnswerKind, MessageBytes) {
         match self {
-            Self::Reply(bytes) => (AnswerKind::Reply, bytes),
+            Self::Response(bytes) => (AnswerKind::Reply, bytes),
             Self::HandlerGone => (AnswerKind::HandlerGone, Bytes::new().into()),
             Self::Unencodable(reason) => (AnswerKind::Unfit, reason.into_bytes().into()),
         }
@@ -140,7 +140,7 @@ fn write_checked<R: Serialize + DeserializeOwned + 'static>(
     Ok(())
 }
 
-/// Converts a received answer into the result that the requester gets.
+/// Converts a received response into the result that the requester gets.
 #[inline]
 pub(crate) fn decode(kind: AnswerKind, payload: MessageBytes) -> Result<MessageBytes, AskError> {
     match kind {
@@ -155,12 +155,12 @@ pub(crate) fn decode(kind: AnswerKind, payload: MessageBytes) -> Result<MessageB
     }
 }
 
-/// Sends handlers' answers back to the peer. May be called from any thread, and must not block.
-pub(crate) trait AnswerSink: Send + Sync {
+/// Sends handlers' responses back to the peer. May be called from any thread, and must not block.
+pub(crate) trait ResponseSink: Send + Sync {
     /// Queues a response that is useless after `deadline`. Returns a ticket if the response must wait for capacity.
-    fn answer(&self, request_id: u64, result: HandlerResult, deadline: Option<Instant>) -> Option<u64>;
+    fn respond(&self, request_id: u64, result: HandlerResult, deadline: Option<Instant>) -> Option<u64>;
 
-    /// Returns the state of the response for which [`answer`](Self::answer) has returned this ticket.
+    /// Returns the state of the response for which [`response`](Self::response) has returned this ticket.
     fn state(&self, _ticket: u64) -> ResponseState {
         ResponseState::Ended
     }
@@ -178,7 +178,7 @@ pub(crate) enum ResponseState {
 
 /// A response that did not fit into the send queue.
 pub(crate) struct WaitingResponse {
-    sink: Arc<dyn AnswerSink>,
+    sink: Arc<dyn ResponseSink>,
     ticket: u64,
 }
 
@@ -191,23 +191,23 @@ impl WaitingResponse {
 /// Counts and logs a handler's result that its caller does not get.
 #[cold]
 pub(crate) fn report_lost(core: &Core, caller: &NodeId, reason: &str) {
-    core.counters.count_drop(DropReason::AnswerUnfit);
+    core.counters.count_drop(DropReason::ResponseUnfit);
     let subject = Subject::Messages("responses", caller.shared_name().clone());
     let line = LogLine::ResponseLost.of(subject);
     log!(core, line, warn, peer = %logs::node(caller), why = reason, "cannot send a response");
 }
 
-/// A handle for answering one request. If it is dropped without being used, the peer is told that the handler
+/// A handle for responding to one request. If it is dropped without being used, the peer is told that the handler
 /// is gone.
-pub(crate) struct Answer {
+pub(crate) struct PeerResponder {
     /// `None` once the request needs no further response.
-    sink: Option<Arc<dyn AnswerSink>>,
+    sink: Option<Arc<dyn ResponseSink>>,
     /// The number by which the sink identifies the request.
     request_id: u64,
 }
 
-impl Answer {
-    pub(crate) fn new(sink: Arc<dyn AnswerSink>, request_id: u64) -> Self {
+impl PeerResponder {
+    pub(crate) fn new(sink: Arc<dyn ResponseSink>, request_id: u64) -> Self {
         Self { sink: Some(sink), request_id }
     }
 
@@ -224,7 +224,7 @@ impl Answer {
         deadline: Option<Instant>,
     ) -> Option<WaitingResponse> {
         let sink = self.sink.take()?;
-        let ticket = sink.answer(self.request_id, result, deadline)?;
+        let ticket = sink.respond(self.request_id, result, deadline)?;
         Some(WaitingResponse { sink, ticket })
     }
 
@@ -235,10 +235,10 @@ impl Answer {
     }
 }
 
-impl Drop for Answer {
+impl Drop for PeerResponder {
     fn drop(&mut self) {
         if let Some(sink) = self.sink.take() {
-            sink.answer(self.request_id, HandlerResult::HandlerGone, None);
+            sink.respond(self.request_id, HandlerResult::HandlerGone, None);
         }
     }
 }
