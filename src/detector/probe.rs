@@ -94,7 +94,7 @@ impl ProbeKind {
 /// The kind of pending ping that a sequence number belongs to. It determines how an ack or nack with that
 /// sequence number is handled.
 #[derive(Clone, Copy, Debug)]
-enum ExpectedResponse {
+enum Expected {
     /// The direct ping of a probe round, or its ping over a stream.
     Direct(ProbeKind),
     /// An indirect ping of a probe round. The number is the helper's index in that round.
@@ -131,7 +131,7 @@ pub struct Detector {
     /// The round in progress, indexed by [`ProbeKind`].
     rounds: [Option<ProbeRound>; 3],
     /// The pending pings, by sequence number.
-    expected: SortedMap<u32, ExpectedResponse>,
+    expected: SortedMap<u32, Expected>,
     /// The direct pings of rounds that have ended, whose acks may still arrive.
     late_pings: LatePings,
     /// The pings that this node has sent as another node's helper.
@@ -241,11 +241,11 @@ impl Detector {
         }
 
         match self.expected.get(&seq)? {
-            ExpectedResponse::Direct(kind) | ExpectedResponse::Repeat(kind) => {
+            Expected::Direct(kind) | Expected::Repeat(kind) => {
                 self.rounds[*kind as usize].as_ref().map(|round| round.target.addr)
             }
-            ExpectedResponse::ApplicationPing(ping) => Some(ping.to),
-            ExpectedResponse::Helper(..) | ExpectedResponse::Relay | ExpectedResponse::Check => None,
+            Expected::ApplicationPing(ping) => Some(ping.to),
+            Expected::Helper(..) | Expected::Relay | Expected::Check => None,
         }
     }
 
@@ -466,8 +466,8 @@ impl Detector {
 
         let expected = *self.expected.get(&seq).ok_or(ProbeDropReason::UnknownSequence)?;
         match expected {
-            ExpectedResponse::Direct(kind) => self.on_direct_ack(kind, ack, view, now),
-            ExpectedResponse::Helper(kind, _) | ExpectedResponse::Repeat(kind) => {
+            Expected::Direct(kind) => self.on_direct_ack(kind, ack, view, now),
+            Expected::Helper(kind, _) | Expected::Repeat(kind) => {
                 // The target is alive, but its direct ping or the ack to that ping was lost.
                 if let Some(round) = self.end_successful_round(kind) {
                     self.losses.note_lost();
@@ -475,13 +475,13 @@ impl Detector {
                 }
                 Ok(None)
             }
-            ExpectedResponse::Relay => {
+            Expected::Relay => {
                 self.expected.remove(&seq);
                 let forwarded_ack = self.relays.on_ack(seq).ok_or(ProbeDropReason::UnknownSequence)?;
                 Ok(Some(forwarded_ack))
             }
-            ExpectedResponse::Check => Ok(self.on_check_response(seq, Finding::Alive)),
-            ExpectedResponse::ApplicationPing(ping) => {
+            Expected::Check => Ok(self.on_check_response(seq, Finding::Alive)),
+            Expected::ApplicationPing(ping) => {
                 self.end_application_ping(seq);
                 let rtt = now.saturating_duration_since(ping.sent);
                 Ok(Some(Action::Answered { seq, rtt, by: sender_run }))
@@ -570,7 +570,7 @@ impl Detector {
     /// # Errors
     /// Returns [`ProbeDropReason::UnknownSequence`] if no indirect ping is waiting for this nack.
     pub fn nack(&mut self, nack: &Nack) -> Result<(), ProbeDropReason> {
-        let Some(&ExpectedResponse::Helper(kind, helper_index)) = self.expected.get(&nack.seq) else {
+        let Some(&Expected::Helper(kind, helper_index)) = self.expected.get(&nack.seq) else {
             return Err(ProbeDropReason::UnknownSequence);
         };
         let round = self.rounds[kind as usize].as_mut().ok_or(ProbeDropReason::UnknownSequence)?;
@@ -586,7 +586,7 @@ impl Detector {
     /// Records that the direct ping `seq` could not be sent, so no ack will arrive. If the application
     /// requested the ping, returns an action that reports the failure.
     pub fn send_failed(&mut self, seq: u32, now: Instant) -> Option<Action> {
-        if let Some(ExpectedResponse::ApplicationPing(_)) = self.expected.get(&seq) {
+        if let Some(Expected::ApplicationPing(_)) = self.expected.get(&seq) {
             self.end_application_ping(seq);
             return Some(Action::Unanswered { seq, why: PingFailure::NotSent });
         }
@@ -603,7 +603,7 @@ impl Detector {
 
     /// Registers a pending ping, and returns its sequence number. The number is random, so that it cannot be
     /// guessed.
-    fn register_ping(&mut self, expected: ExpectedResponse, rng: &mut impl Rng) -> u32 {
+    fn register_ping(&mut self, expected: Expected, rng: &mut impl Rng) -> u32 {
         loop {
             let seq = rng.random();
             if !self.expected.contains_key(&seq) {

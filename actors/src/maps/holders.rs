@@ -51,16 +51,18 @@ struct TypeComparison {
     is_compatible: bool,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Presence {
     /// The peer is not yet in this node's member list. It is forgotten unless it appears by the given time.
     Expected(Instant),
     Reachable,
+    #[default]
     Unreachable,
 }
 
 /// The replication state of one peer that has the map open. The log positions in this struct refer to this
 /// node's write log.
+#[derive(Default)]
 pub(super) struct Holder {
     pub(super) presence: Presence,
     /// Whether the peer runs version 0.1.2.
@@ -120,34 +122,8 @@ pub(super) struct Holder {
 impl Holder {
     /// Creates the state of a new holder. Its gap covers all earlier writes, because only later writes are pushed.
     pub(super) fn new(log_end: u64) -> Self {
-        Self {
-            presence: Presence::Expected(now() + MEMBERSHIP_TIMEOUT),
-            is_legacy: false,
-            has_version_5: false,
-            is_suspect: false,
-            is_synced: None,
-            was_synced_first: false,
-            needs_sync_notice: false,
-            expired_before: None,
-            has_other_types: false,
-            has_ttl: None,
-            max_message: usize::MAX,
-            budget: None,
-            has_been_pulled: false,
-            copy_id: None,
-            pushed: log_end,
-            confirmed: 0,
-            gap_end: log_end,
-            failure: None,
-            lacks_writes_since: None,
-            pulls_fail_since: None,
-            unanswered_since: None,
-            dropped_expired_at: None,
-            is_pull_due: false,
-            push_job: Job::default(),
-            confirm_job: Job::default(),
-            pull_job: Job::default(),
-        }
+        let presence = Presence::Expected(now() + MEMBERSHIP_TIMEOUT);
+        Self { presence, max_message: usize::MAX, pushed: log_end, gap_end: log_end, ..Self::default() }
     }
 
     pub(super) fn is_member(&self) -> bool {
@@ -290,9 +266,8 @@ impl Holder {
 impl Holders {
     /// `local_fingerprint` is the hash of this node's key and value types.
     pub(super) fn new(local_fingerprint: u32) -> Self {
-        let mut type_comparisons = VecDeque::new();
-        type_comparisons.push_front(TypeComparison { fingerprint: local_fingerprint, is_compatible: true });
-        Self { all: SortedMap::new(), type_comparisons, view_revision: None }
+        let own_types = TypeComparison { fingerprint: local_fingerprint, is_compatible: true };
+        Self { all: SortedMap::new(), type_comparisons: VecDeque::from([own_types]), view_revision: None }
     }
 
     /// Returns the replication state of peer `id`, creating it if necessary. Returns `None` in these cases:

@@ -184,20 +184,11 @@ impl LocalMaps {
 
 impl LocalMap {
     pub(crate) async fn flush(&self, timeout: Duration) -> FlushReport {
-        let report =
-            request(self.node(), |responder| ToReplicator::Flush { map_id: self.map_id, timeout, responder })
-                .await;
-        report.unwrap_or(FlushReport::empty(SyncState::Unsynced))
+        self.report(|responder| ToReplicator::Flush { map_id: self.map_id, timeout, responder }).await
     }
 
     pub(crate) async fn refresh(&self, timeout: Duration) -> FlushReport {
-        let report = request(self.node(), |responder| ToReplicator::Refresh {
-            map_id: self.map_id,
-            timeout,
-            responder,
-        })
-        .await;
-        report.unwrap_or(FlushReport::empty(SyncState::Unsynced))
+        self.report(|responder| ToReplicator::Refresh { map_id: self.map_id, timeout, responder }).await
     }
 
     pub(crate) async fn look_up(&self, keys: Vec<Vec<u8>>) -> Option<Vec<Write>> {
@@ -206,10 +197,11 @@ impl LocalMap {
     }
 
     pub(crate) async fn close(&self, timeout: Duration) -> FlushReport {
-        let report =
-            request(self.node(), |responder| ToReplicator::Close { map_id: self.map_id, timeout, responder })
-                .await;
-        report.unwrap_or(FlushReport::empty(SyncState::Unsynced))
+        self.report(|responder| ToReplicator::Close { map_id: self.map_id, timeout, responder }).await
+    }
+
+    async fn report(&self, message: impl Fn(ResponseSender<FlushReport>) -> ToReplicator) -> FlushReport {
+        request(self.node(), message).await.unwrap_or(FlushReport::empty(SyncState::Unsynced))
     }
 }
 

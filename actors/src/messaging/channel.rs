@@ -161,11 +161,9 @@ impl<R> Drop for Responder<R> {
 
             // The downcast succeeds only if the result type is `()`.
             let any_sender: &mut dyn Any = &mut sender;
-            let Some(unit_sender) = any_sender.downcast_mut::<Option<oneshot::Sender<()>>>() else {
-                return;
-            };
+            let unit_sender = any_sender.downcast_mut::<Option<oneshot::Sender<()>>>();
             // During a panic, the message has not been handled, so its sender must not see a success.
-            if let Some(unit_sender) = unit_sender.take()
+            if let Some(unit_sender) = unit_sender.and_then(Option::take)
                 && !std::thread::panicking()
             {
                 let _ = unit_sender.send(());
@@ -208,13 +206,8 @@ pub(super) trait MailboxEntry<M: Message> {
 impl<M: Message, S: Default> MailboxEntry<M> for PendingMessage<M, S> {
     fn new(message: M, responder: Option<oneshot::Sender<M::Result>>) -> Self {
         // The sending code passes the deadline and the span in thread-local variables.
-        Self {
-            message,
-            responder,
-            deadline: Deadline::take(),
-            span: HandlerSpan::offered(),
-            stamp: S::default(),
-        }
+        let deadline = Deadline::take();
+        Self { message, responder, deadline, span: HandlerSpan::offered(), stamp: S::default() }
     }
 }
 

@@ -551,9 +551,8 @@ impl Handler<MemberEvent> for Exchange {
     fn handle(&mut self, event: MemberEvent, ctx: &mut Context<Self>) {
         let Some(registry) = self.registry.upgrade() else { return };
         let now = now();
-        let Some(local_id) = registry.node.upgrade().map(|node| node.view().local().id.clone()) else {
-            return;
-        };
+        let local_id = registry.node.upgrade().map(|node| node.view().local().id.clone());
+        let Some(local_id) = local_id else { return };
         switch_instance_if_needed(&registry, &local_id);
 
         let Some(view) = registry.node.upgrade().map(|node| node.view()) else { return };

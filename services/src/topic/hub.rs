@@ -84,12 +84,8 @@ impl<M: PeerMessage + Sync> Hub<M> {
             opened_at: Some(now()),
             merge: None,
         };
-        Self {
-            state: Mutex::new(state),
-            fan_out: Arc::new(fan_out),
-            topic,
-            services: Arc::downgrade(registry),
-        }
+        let services = Arc::downgrade(registry);
+        Self { state: Mutex::new(state), fan_out: Arc::new(fan_out), topic, services }
     }
 
     /// Adds a subscriber, and sends it the retained messages.

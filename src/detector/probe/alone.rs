@@ -10,7 +10,7 @@ use rand::Rng;
 
 use super::indirect::MAX_NACK_LATENESS;
 use super::round::{ProbePhase, ProbeRound};
-use super::{Action, Actions, Detector, ExpectedResponse, ProbeKind};
+use super::{Action, Actions, Detector, Expected, ProbeKind};
 use crate::gossip::Piggyback;
 use crate::membership::View;
 use crate::wire::message::{Message, Ping};
@@ -48,7 +48,7 @@ impl Detector {
         };
 
         // A separate sequence number keeps these acks out of the round-trip times.
-        let seq = round.repeat_seq.unwrap_or_else(|| self.register_ping(ExpectedResponse::Repeat(kind), rng));
+        let seq = round.repeat_seq.unwrap_or_else(|| self.register_ping(Expected::Repeat(kind), rng));
         round.repeat_seq = Some(seq);
 
         let ping = Ping { seq, target: round.target.id.clone(), from: view.local().id.clone() };

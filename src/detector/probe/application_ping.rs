@@ -6,7 +6,7 @@ use std::time::Instant;
 use rand::Rng;
 use smallvec::smallvec;
 
-use super::{Action, Actions, Detector, ExpectedResponse, MAX_PENDING_PINGS, PingFailure, TooManyPings};
+use super::{Action, Actions, Detector, Expected, MAX_PENDING_PINGS, PingFailure, TooManyPings};
 use crate::gossip::Piggyback;
 use crate::membership::{NodeId, View};
 use crate::wire::message::{Message, Ping};
@@ -40,7 +40,7 @@ impl Detector {
         }
 
         let pending = ApplicationPing { to, sent: now };
-        let seq = self.register_ping(ExpectedResponse::ApplicationPing(pending), rng);
+        let seq = self.register_ping(Expected::ApplicationPing(pending), rng);
         self.application_pings.set(seq, now + self.config.probe_timeout);
 
         let ping = Ping { seq, target, from: view.local().id.clone() };

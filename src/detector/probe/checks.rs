@@ -24,7 +24,7 @@ use std::time::Instant;
 
 use rand::Rng;
 
-use super::{Action, Actions, Detector, ExpectedResponse, Finding};
+use super::{Action, Actions, Detector, Expected, Finding};
 use crate::gossip::Piggyback;
 use crate::membership::{Evidence, Member, MemberState, NodeId, View};
 use crate::wire::message::{Alive, Message, Ping};
@@ -201,7 +201,7 @@ impl Detector {
             },
         };
 
-        let seq = self.register_ping(ExpectedResponse::Check, rng);
+        let seq = self.register_ping(Expected::Check, rng);
         let ping = Ping { seq, target: member.id.clone(), from: view.local().id.clone() };
         actions.push(Action::send(&member, Message::Ping(ping), Piggyback::No));
 

@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 use smallvec::smallvec;
 
 use super::round::{ProbePhase, ProbeRound};
-use super::{Action, Actions, Detector, ExpectedResponse, ProbeDropReason, ProbeKind, StreamPingOutcome};
+use super::{Action, Actions, Detector, Expected, ProbeDropReason, ProbeKind, StreamPingOutcome};
 use crate::membership::{MemberState, NodeId, View};
 
 /// The result of a ping over a stream.
@@ -153,9 +153,9 @@ impl Detector {
         }
 
         match expected {
-            ExpectedResponse::Direct(kind) => Ok(self.on_round_dial_ended(kind, outcome, finding, now)),
-            ExpectedResponse::Relay => self.on_relay_dial_ended(seq, finding, view),
-            ExpectedResponse::Check => {
+            Expected::Direct(kind) => Ok(self.on_round_dial_ended(kind, outcome, finding, now)),
+            Expected::Relay => self.on_relay_dial_ended(seq, finding, view),
+            Expected::Check => {
                 let action = self.on_check_response(seq, finding);
                 Ok(Actions::from_iter(action))
             }
@@ -165,16 +165,12 @@ impl Detector {
     }
 
     /// Returns the member that was dialled with the sequence number `seq`.
-    fn dial_target(&self, seq: u32, expected: ExpectedResponse) -> Option<&NodeId> {
+    fn dial_target(&self, seq: u32, expected: Expected) -> Option<&NodeId> {
         match expected {
-            ExpectedResponse::Direct(kind) => {
-                self.rounds[kind as usize].as_ref().map(|round| &round.target.id)
-            }
-            ExpectedResponse::Relay => self.relays.target(seq),
-            ExpectedResponse::Check => self.checks.target(seq),
-            ExpectedResponse::Helper(..)
-            | ExpectedResponse::Repeat(_)
-            | ExpectedResponse::ApplicationPing(_) => None,
+            Expected::Direct(kind) => self.rounds[kind as usize].as_ref().map(|round| &round.target.id),
+            Expected::Relay => self.relays.target(seq),
+            Expected::Check => self.checks.target(seq),
+            Expected::Helper(..) | Expected::Repeat(_) | Expected::ApplicationPing(_) => None,
         }
     }
 

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use rand::Rng;
 use smallvec::{SmallVec, smallvec};
 
-use super::{Action, Actions, Detector, ExpectedResponse, ProbeDropReason, member_at};
+use super::{Action, Actions, Detector, Expected, ProbeDropReason, member_at};
 use crate::gossip::Piggyback;
 use crate::internal::SortedMap;
 use crate::membership::{Evidence, Member, MemberState, NodeId, View};
@@ -217,7 +217,7 @@ impl Detector {
             return Err(ProbeDropReason::TooManyRelays);
         }
 
-        let seq = self.register_ping(ExpectedResponse::Relay, rng);
+        let seq = self.register_ping(Expected::Relay, rng);
         let (step, due) = self.first_relay_step(target, now);
         let wire = self.config.wire;
         let supports_silence_reports =

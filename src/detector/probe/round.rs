@@ -23,7 +23,7 @@ use rand::Rng;
 use smallvec::{SmallVec, smallvec};
 
 use super::late::LatePing;
-use super::{Action, Actions, Detector, ExpectedResponse, ProbeKind};
+use super::{Action, Actions, Detector, Expected, ProbeKind};
 use crate::gossip::Piggyback;
 use crate::membership::{Evidence, Member, MemberState, NodeId, View};
 use crate::wire::message::{IndirectPing, Message, Ping, Suspect};
@@ -142,7 +142,7 @@ impl Detector {
             self.degraded_rounds += 1;
         }
 
-        let seq = self.register_ping(ExpectedResponse::Direct(kind), rng);
+        let seq = self.register_ping(Expected::Direct(kind), rng);
         actions.push(direct_ping(seq, &target, view.local()));
         let dials_immediately = kind == ProbeKind::Closed;
         if dials_immediately {
@@ -331,7 +331,7 @@ impl Detector {
         let peers = view.members().sample(self.config.indirect_checks as usize, rng, can_help);
 
         for (index, peer) in peers.iter().enumerate() {
-            let seq = self.register_ping(ExpectedResponse::Helper(kind, index), rng);
+            let seq = self.register_ping(Expected::Helper(kind, index), rng);
             let helper =
                 Helper { member: peer.clone(), seq, has_nacked: false, found_host_unreachable: false };
             actions.push(helper.request(&round.target, local_id));

@@ -22,7 +22,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use super::round::{Helper, ProbePhase, ProbeRound};
-use super::{Detector, ExpectedResponse, ProbeDropReason, ProbeKind};
+use super::{Detector, Expected, ProbeDropReason, ProbeKind};
 use crate::membership::{Evidence, NodeId};
 use crate::wire::message::Suspect;
 
@@ -101,8 +101,8 @@ impl Detector {
     /// if a proxy may have accepted the connection.
     pub fn stream_connected(&mut self, seq: u32) {
         match self.expected.get(&seq) {
-            Some(&ExpectedResponse::Direct(kind)) => self.on_round_connected(kind),
-            Some(ExpectedResponse::Relay) => self.relays.on_connected(seq),
+            Some(&Expected::Direct(kind)) => self.on_round_connected(kind),
+            Some(Expected::Relay) => self.relays.on_connected(seq),
             _ => {}
         }
     }

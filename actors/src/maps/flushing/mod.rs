@@ -7,7 +7,8 @@
 //! - The file, if there is one, has the writes, or its last save has failed and no retry is running.
 //!
 //! The report then lists each holder under its [`Outcome`]. The flush has succeeded if no holder is missing, the file
-//! has the writes, and this node's copy is synced; see [`FlushReport::is_complete`].
+//! has the writes, and this node's copy is synced; see [`FlushReport::is_complete`]. A flush can therefore succeed
+//! although no holder is reachable.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -57,8 +58,7 @@ impl Flusher {
         Self { map, saver, waiting_flushes: RefCell::default() }
     }
 
-    /// Waits until every reachable, synced holder has acknowledged this node's earlier writes. If the map has a
-    /// file, also waits until those writes are saved. Stops waiting at `deadline`.
+    /// Waits until a flush of this node's earlier writes is settled, or until `deadline`.
     pub(super) async fn flush(&self, deadline: Instant) -> FlushReport {
         let _flushing = self.map.flushes.clone();
         let start = now();

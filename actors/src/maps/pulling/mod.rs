@@ -170,9 +170,8 @@ impl Puller {
             return;
         }
 
-        let next_repair = after(interval);
-        self.next_repair.set(next_repair);
-        turn.wake_at(next_repair);
+        self.postpone_repair();
+        turn.wake_at(self.next_repair.get());
 
         let Some(id) = holders.pick_random(&self.map.node.shared.core, |_| true) else { return };
         if let Some(holder) = holders.all.get_mut(&id) {
@@ -180,7 +179,7 @@ impl Puller {
         }
     }
 
-    /// Records that a push/pull has compared the copies, which replaces the next periodic comparison.
+    /// Starts the interval until the next periodic comparison, because the copies are being compared now.
     pub(super) fn postpone_repair(&self) {
         self.next_repair.set(after(self.map.node.core.config.push_pull_interval));
     }

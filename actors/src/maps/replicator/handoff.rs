@@ -50,6 +50,7 @@ pub(super) struct Handoff {
 }
 
 /// The holders that a handoff has asked to take over the map.
+#[derive(Default)]
 struct AskedHolders {
     awaiting_response: SortedSet<NodeId>,
     /// The holders whose requests have timed out, each with the time of the next attempt.
@@ -59,10 +60,6 @@ struct AskedHolders {
 }
 
 impl AskedHolders {
-    fn new() -> Self {
-        Self { awaiting_response: SortedSet::new(), retry_at: SortedMap::new(), declined: SortedSet::new() }
-    }
-
     fn contains(&self, id: &NodeId) -> bool {
         self.retry_at.contains_key(id) || self.declined.contains(id) || self.awaiting_response.contains(id)
     }
@@ -174,7 +171,7 @@ impl Replication {
     /// them.
     async fn find_successor(&self, reason: HandoffReason) -> bool {
         let mut requests = FuturesUnordered::new();
-        let mut asked = AskedHolders::new();
+        let mut asked = AskedHolders::default();
         // When to ask all members whether they have opened the map, or `None` if they need not be asked.
         let mut next_search = if reason == HandoffReason::Leave { Some(now()) } else { None };
         loop {
@@ -265,7 +262,7 @@ mod tests {
         ];
         for (receipt, is_retried) in cases {
             let id = NodeId::new("peer", 1);
-            let mut asked = AskedHolders::new();
+            let mut asked = AskedHolders::default();
             asked.awaiting_response.insert(id.clone());
             asked.record_response(id.clone(), receipt);
             assert_eq!([asked.has_undecided(), asked.declined.contains(&id)], [is_retried, !is_retried]);

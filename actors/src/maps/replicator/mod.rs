@@ -63,12 +63,17 @@ impl Replicator {
     fn on_message(&self, message: ToReplicator) {
         match message {
             ToReplicator::RunTurn { map_id } => self.run_turn(map_id),
-            ToReplicator::Flush { map_id, timeout, responder } => self.flush(map_id, timeout, responder),
-            ToReplicator::Refresh { map_id, timeout, responder } => self.refresh(map_id, timeout, responder),
+            ToReplicator::Flush { map_id, timeout, responder } => {
+                let flush = async move |map: &Replication| map.flusher.flush(after(timeout)).await;
+                self.spawn_request("flush", map_id, responder, flush);
+            }
+            ToReplicator::Refresh { map_id, timeout, responder } => {
+                let refresh = async move |map: &Replication| map.search.refresh(after(timeout)).await;
+                self.spawn_request("refresh", map_id, responder, refresh);
+            }
             ToReplicator::LookUp { map_id, keys, responder } => {
-                self.spawn_request("lookup", map_id, responder, async |map| {
-                    map.puller.eviction.look_up(keys).await
-                });
+                let look_up = async |map: &Replication| map.puller.eviction.look_up(keys).await;
+                self.spawn_request("lookup", map_id, responder, look_up);
             }
             ToReplicator::Close { map_id, timeout, responder } => self.close(map_id, timeout, responder),
             ToReplicator::HandOver { timeout, responder } => self.hand_over(timeout, responder),
@@ -129,18 +134,6 @@ impl Replicator {
             map.advance(&mut turn);
         }
         state.maps.insert(map_id, ScheduledMap { map, next_turn: turn.next });
-    }
-
-    fn flush(&self, map_id: u64, within: Duration, responder: ResponseSender<FlushReport>) {
-        self.spawn_request("flush", map_id, responder, async move |map| {
-            map.flusher.flush(after(within)).await
-        });
-    }
-
-    fn refresh(&self, map_id: u64, within: Duration, responder: ResponseSender<FlushReport>) {
-        self.spawn_request("refresh", map_id, responder, async move |map| {
-            map.search.refresh(after(within)).await
-        });
     }
 
     /// Spawns `task` to serve a request from a map handle, such as a flush. Sends the result

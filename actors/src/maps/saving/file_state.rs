@@ -136,8 +136,4 @@ impl FileState {
     fn is_saved(&self, revision: u64) -> bool {
         self.saved.get().revision >= revision
     }
-
-    pub(super) fn reset_save_backoff(&self) {
-        self.save_job.borrow_mut().reset_backoff();
-    }
 }

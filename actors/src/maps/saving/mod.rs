@@ -80,7 +80,7 @@ impl Saver {
 
     pub(super) fn reset_backoff(&self) {
         if let Some(file) = self.file.get() {
-            file.reset_save_backoff();
+            file.save_job.borrow_mut().reset_backoff();
         }
     }
 
@@ -167,7 +167,7 @@ impl Saver {
 
         file.last_error.replace(error.clone());
         match error {
-            None => file.reset_save_backoff(),
+            None => file.save_job.borrow_mut().reset_backoff(),
             Some(error) => self.report_save_failure(file, &error),
         }
     }

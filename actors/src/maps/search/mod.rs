@@ -305,8 +305,8 @@ impl Search {
 
     async fn wait_for_join(&self) {
         // Seeds that stay unreachable delay only the maps that are opened at startup.
-        let is_trying =
-            || self.map.node.joining.attempts.state(&self.map.node.core.view()) == JoinState::Joining;
+        let node = &self.map.node;
+        let is_trying = || node.joining.attempts.state(&node.core.view()) == JoinState::Joining;
         while !self.has_joined() && (self.uptime() < JOIN_TIMEOUT || is_trying()) {
             sleep(JOIN_POLL_INTERVAL).await;
         }

@@ -172,15 +172,7 @@ impl BroadcastQueue {
     fn broadcast(&self, request: BroadcastRequest) {
         let node = &self.node;
         // A leave waits for this broadcast for as long as its `unsent_token` exists.
-        let BroadcastRequest {
-            name,
-            replaces,
-            message,
-            gossiped: fits_into_packet,
-            responder,
-            unsent_token,
-            ..
-        } = request;
+        let BroadcastRequest { name, replaces, message, gossiped, responder, unsent_token, .. } = request;
 
         // An older broadcast may be relayed, large or gossiped, whichever path this broadcast takes. Relayed
         // broadcasts are cancelled here, and each path below cancels the other two kinds.
@@ -189,7 +181,7 @@ impl BroadcastQueue {
             QueuedBroadcast::ended(Some(queued), outcome);
         });
 
-        if !fits_into_packet {
+        if !gossiped {
             self.send_large(name, &replaces, message, responder);
             return;
         }

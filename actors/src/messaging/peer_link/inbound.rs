@@ -213,12 +213,8 @@ impl Inbounds {
         for (key, inbound) in lock(&self.links).iter() {
             let responses = inbound.lock().responses.clone();
             let end = responses.unacknowledged().end;
-            awaited.push(AwaitedResponses {
-                peer: key.peer.clone(),
-                inbound: inbound.clone(),
-                responses,
-                end,
-            });
+            let peer = key.peer.clone();
+            awaited.push(AwaitedResponses { peer, inbound: inbound.clone(), responses, end });
         }
 
         move || {

@@ -27,12 +27,12 @@
 //! An actor that is asked to stop first finishes its requests. Its slot [moves without it](super::busy_keys), and the
 //! new owner starts no actor for its key until this one has ended. The time runs out at the `stop_actors` deadline, or
 //! earlier if the actor's own stop timeout ends. In fenced placement, it also runs out shortly before the end of the
-//! lease that the host had when the stop began.
+//! lease that the host had when the stop began: a twentieth of the lease is reserved for the handoff.
 //!
 //! In both placement modes, the actor is then dropped, and the outcome of its unfinished requests is unknown. With
-//! `hand_over`, its state is lost, and counted as `slow_actor`. With `keep_state`, the next actor starts from the last
-//! saved state. The `finish` deadline does the same for an actor that could not be dropped because its thread is
-//! blocked.
+//! `hand_over`, its state is lost, and counted as `slow_actor`. With `keep_state`, a successor starts the next actor from
+//! the last saved state. If an actor cannot be dropped because its worker thread is blocked, its state is written off in
+//! the same way at the `finish` deadline.
 //!
 //! If the new owner cannot learn that the actor has ended, it waits until this node is gone from its view in
 //! best-effort placement, and until this host's lease has expired in fenced placement.

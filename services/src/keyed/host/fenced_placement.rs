@@ -140,13 +140,10 @@ impl Host {
     /// - Any other host lists the hosts that have offers, when it is its turn.
     fn propose_placement(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
         let PlacementSource::Lease(by_lease) = &self.source else { return };
-        if !by_lease.may_propose() {
-            return;
-        }
         let is_member = true;
-        if let Some(leaving) = &self.leaving
-            && leaving.awaits_successor(&self.leave_situation(node, is_member), now)
-        {
+        let must_wait =
+            |leaving: &Leaving| leaving.awaits_successor(&self.leave_situation(node, is_member), now);
+        if !by_lease.may_propose() || self.leaving.as_ref().is_some_and(must_wait) {
             return;
         }
 

@@ -84,11 +84,8 @@ impl Host {
         now: Instant,
         ctx: &mut Context<Self>,
     ) {
-        if self.leaving.is_none() {
-            return;
-        }
+        let Some(mut leaving) = self.leaving.take() else { return };
         let situation = self.leave_situation(node, is_member);
-        let Some(leaving) = &mut self.leaving else { return };
         if leaving.is_cancelled(&situation, now) {
             return self.cancel_leave(ctx);
         }
@@ -99,12 +96,13 @@ impl Host {
         self.evacuate_store(node, now, ctx);
 
         let remainder = self.remainder(situation.has_successor);
-        let Some(leaving) = &mut self.leaving else { return };
         let is_finished = leaving.advance(&situation, remainder, now);
         self.leave_waiters.describe(node, &self.settings, leaving.awaits_successor(&situation, now));
         if let Some(next_deadline) = leaving.next_deadline(&situation, now) {
             self.advance_at(next_deadline);
         }
+
+        self.leaving = Some(leaving);
         if is_finished {
             self.finish_leave(ctx);
         }
@@ -114,7 +112,7 @@ impl Host {
         match action {
             LeaveAction::SuspendActors => self.keys.stop_all(StopReason::Moved),
             LeaveAction::DropActors => {
-                self.keys.abandon_states(Loss::SlowActor, &mut self.reporter.borrow_mut())
+                self.keys.abandon_states(Loss::SlowActor, &mut self.reporter.borrow_mut());
             }
             LeaveAction::DropHandedStates => self.drop_handed_states(Loss::NoSuccessor, now),
             LeaveAction::DropKeptStates => self.drop_kept_states(Loss::NoSuccessor),
@@ -174,10 +172,9 @@ impl Host {
 /// Observing the host during a leave.
 impl Host {
     pub(super) fn leave_situation(&self, node: &Cluster, is_member: bool) -> Situation {
-        let is_release_awaited = match &self.source {
-            PlacementSource::Lease(by_lease) => by_lease.may_be_awaited(&self.slots.local_host),
-            PlacementSource::View(_) => false,
-        };
+        let host = &self.slots.local_host;
+        let is_release_awaited =
+            matches!(&self.source, PlacementSource::Lease(lease) if lease.may_be_awaited(host));
 
         Situation {
             is_member,

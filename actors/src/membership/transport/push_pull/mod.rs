@@ -329,15 +329,8 @@ async fn merge(
 
     let peer = Box::new(peer_state);
     let millis = start.elapsed().as_millis() as u32;
-    let result = ask_node_state(node, |responder| ToState::Merge {
-        peer,
-        admitted,
-        purpose: reason,
-        millis,
-        responder,
-    })
-    .await;
-    result.map_err(|_| JoinError::Lost)
+    let request = |responder| ToState::Merge { peer, admitted, purpose: reason, millis, responder };
+    ask_node_state(node, request).await.map_err(|_| JoinError::Lost)
 }
 
 /// Confirms a tentative join with an empty frame, or sends the reason why this node refuses it.
