@@ -1,8 +1,7 @@
 //! The receiving end of a [link](super), which accepts each message at most once and in order.
 //!
-//! Messages are numbered separately in each *lane* (priority class). Each lane uses one of two kinds of
-//! connection, its *carrier*. The receiver records which numbers have arrived, and which of those messages it
-//! has refused. It reports both in acknowledgements, and again in the handshake of each new connection.
+//! Messages are numbered separately in each lane. The receiver records which numbers have arrived, and which of those
+//! messages it has refused. It reports both in acknowledgements, and again in the handshake of each new connection.
 //!
 //! A handshake starts with the sender's [`Hello`]. For each lane, it gives the range of *unsettled* messages:
 //! those that were sent, but whose outcome the sender has not learned.

@@ -1,9 +1,8 @@
 //! The sending end of a [link](super), which keeps each message until it is *settled*: until its outcome has
 //! been reported.
 //!
-//! Messages are queued and numbered separately in each *lane* (priority class). Each lane uses one of two
-//! kinds of connection, its *carrier*. After a reconnect, the messages that the receiver is missing are sent
-//! again.
+//! Messages are queued and numbered separately in each lane. Each lane uses one of two carriers. After a reconnect, the
+//! messages that the receiver is missing are sent again.
 //!
 //! An unsent message can be *paused*. It then waits beside its lane, without a number, until it is resumed.
 
@@ -41,8 +40,8 @@ pub enum DeliveryOutcome {
     Unsent,
 }
 
-/// The send queue of one lane (priority class). Messages that were sent but not yet acknowledged come first,
-/// followed by unsent messages:
+/// The send queue of one lane. Messages that were sent but not yet acknowledged come first, followed by unsent
+/// messages:
 ///
 /// ```text
 /// waiting: | sent on this connection | sent on an earlier one, to resend | never sent |

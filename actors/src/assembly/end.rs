@@ -138,7 +138,7 @@ pub(crate) async fn run_until_end(
         writer.write_last(&guard.node.joining).await;
     }
 
-    // Closing the queues lets the *pumps* finish, which are the tasks that forward events to subscribers.
+    // Closing the queues lets the subscribers' pumps finish.
     let mut pump_count = local.pumps.follow();
     drop(local);
     guard.close();

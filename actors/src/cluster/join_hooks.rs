@@ -1,6 +1,6 @@
 //! The progress of a node's join, for the crate `services` and for the CLI's `doctor` command.
 //!
-//! *Work* means keyed actors, singletons and jobs. A *probe* is a check of the node's readiness.
+//! A *probe* is a check of the node's readiness.
 
 use crate::cluster::Cluster;
 use crate::joining::decision::Decision;

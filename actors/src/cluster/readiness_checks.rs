@@ -1,7 +1,7 @@
 //! The readiness checks that a replica has yet to pass. A check that has passed once is removed.
 //!
-//! *Work* means keyed actors, singletons and jobs. Most checks must pass before the replica gets work, but some
-//! checks wait for that work to arrive; see [`CheckStage`].
+//! Most checks must pass before the replica gets work, but some checks wait for that work to arrive; see
+//! [`CheckStage`].
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};

@@ -1,10 +1,8 @@
 //! Joins a cluster. Parses and resolves the seeds, and then runs a push/pull with all of their addresses
 //! concurrently.
 //!
-//! A join is *explicit* if the application requests it. The other joins belong to the *searches* in which the node
-//! queries its seed sources. A node is *searching* until it has [found its cluster](super::decision). While it is
-//! searching, each peer that it joins sends a *report*, which states whether that peer was ever ready, and whether it
-//! can dial the node.
+//! A join is *explicit* if the application requests it. The other joins belong to the node's searches. Until the node
+//! has [found its cluster](super::decision), each peer that it joins sends a report.
 
 use std::net::SocketAddr;
 use std::pin::pin;

@@ -3,6 +3,9 @@
 //!
 //! [`discover`] repeatedly queries the seed sources, and [`join`] dials the seeds that they list. [`attempts`] collects
 //! the results, from which [`decision`] derives whether the node has found its cluster.
+//!
+//! A *search* is one attempt to join all seeds of one seed source. A node is *searching* only until it has found its
+//! cluster, although its searches usually continue after that.
 
 pub(crate) mod absent;
 pub(crate) mod advertise;

@@ -1,4 +1,4 @@
-//! The result of one *search*, which is one attempt to join all seeds of a seed source.
+//! The result of one search.
 //!
 //! The result keeps the outcome for each address, and classifies it as a [`Contact`]. Several functions take the
 //! setting `count_refusals`, which determines whether a closed port proves that no node runs at an address. Elsewhere

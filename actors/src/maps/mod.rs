@@ -23,6 +23,7 @@
 //! - A *holder* is another node that has the map open. A *legacy* holder runs version 0.1.2.
 //! - A *turn* is one pass over a map, in which each part starts the work that is due.
 //! - A *tombstone* is a write without a value, which removes its key.
+//! - A *cutoff* is the write time before which a copy has dropped entries, by expiry or by eviction.
 //! - A copy's *expiry cutoff* is the time before which all of its writes have expired.
 //! - A copy is *synced* once it has fetched all entries from the holders.
 //! - An *evicting* copy drops old entries to stay within its memory budget, instead of refusing writes.

@@ -1,5 +1,7 @@
 //! The application's messages, requests, uploads and broadcasts, from the sender's handle to the receiver's handler.
 //!
+//! A *link* is the reliable channel to one peer.
+//!
 //! ```text
 //!   peer ─► send_queues ─► peer_link ═══ connection ═══► peer_link ─► dispatch ─► handlers ─► the application
 //! ```

@@ -1,6 +1,4 @@
 //! Queues messages and requests on the link to a peer, and waits for their results.
-//!
-//! A link is the reliable channel to one peer, and its lanes are the priority classes of the messages.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;

@@ -207,7 +207,7 @@ fn hint(error: WireError) -> &'static str {
         }
         WireError::Tls => "this node does not use TLS; configure TLS on all nodes or on none",
         WireError::Foreign => "the sender is not a node of this cluster",
-        // *Sealed* means encrypted, here with an unknown key. `Seal` below means that the decryption has failed.
+        // `Sealed` means encrypted, here with an unknown key. `Seal` below means that the decryption has failed.
         WireError::Sealed => "check that all nodes have the same keys",
         WireError::Unsealed => {
             "check that the sender has the cluster's key and encrypts (gossip_verify_outgoing); this \

@@ -1,7 +1,6 @@
 //! The iterators of a [`SortedMap`]. They do not use `Iterator::flatten`, which generates much more code.
 //!
-//! The map stores its entries in a list of sorted vectors, the *chunks*. In each iterator, `entries` is the
-//! rest of the current chunk, and `chunks` has the chunks that follow it.
+//! In each iterator, `entries` is the rest of the current chunk, and `chunks` has the chunks that follow it.
 
 use std::{slice, vec};
 

@@ -154,7 +154,6 @@ impl<'a> Search<'a> {
         let view = self.node.core.view.borrow().clone();
         let mut reasons = BTreeMap::new();
 
-        // The *missing* members are those that this node knew before its restart.
         for member in absent::missing(self.node, &view) {
             if member.state == MemberState::Dead {
                 reasons.insert(member.id.clone(), "not seen since this node restarted".into());

@@ -1,4 +1,4 @@
-//! The table of packet streams: persistent connections that carry packets where UDP is not available.
+//! The table of *packet streams*: persistent TCP connections that carry packets where UDP is not available.
 //!
 //! The node also keeps an idle stream open to one *watched* member, its successor on the ring of members. If that
 //! member crashes, the stream closes, which reveals the crash.

@@ -1,8 +1,8 @@
 //! Warns about the seeds that keep failing after the node has found its cluster.
 //!
 //! In every deploy, DNS lists replicas before they start and after they stop. Only an absence that lasts for
-//! [`START_PERIOD`] is reported. A *search* is one attempt to join all seeds of a source. The setting `count_refusals`
-//! determines whether a closed port proves that no node runs at an address.
+//! [`START_PERIOD`] is reported. The setting `count_refusals` determines whether a closed port proves that no node runs
+//! at an address.
 
 use std::net::SocketAddr;
 use std::time::Instant;

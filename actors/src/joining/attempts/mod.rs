@@ -1,13 +1,11 @@
 //! Collects the results of join attempts for the [decision](super::decision) whether the node has found its cluster.
 //!
-//! - A *search* is one attempt to join all seeds of one seed source. The latest search of each source is kept.
-//! - A node's *group* is the node and the members that it sees. A group that was never ready may have a *claim* to
-//!   *found* (create) the cluster, for example because it includes most of the seeds.
-//! - A *probe* in this file is a check of the node's readiness, such as a request for `/readyz`.
-//! - *Work* means keyed actors, singletons and jobs.
+//! A *probe* in this file is a check of the node's readiness, such as a request for `/readyz`. `cluster::readiness`
+//! defines the term "work".
 //!
-//! Searches and the reports of peers update the [`Knowledge`]. The decision is derived from that knowledge whenever it
-//! is read, in [`Attempts::lock_and_decide`]. Once the node has joined a peer of its cluster, the decision is final.
+//! Searches and the reports of peers update the [`Knowledge`]. The latest search of each source is kept. The decision
+//! is derived from the knowledge whenever it is read, in [`Attempts::lock_and_decide`]. Once the node has joined a peer
+//! of its cluster, the decision is final.
 
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;

@@ -42,7 +42,6 @@ impl Notice {
         }
 
         let notice = match health {
-            // A node has a *claim* to create the cluster if it reaches most seeds, or if all other seeds are gone.
             JoinHealth::Starting => match knowledge.founding_claim() {
                 Some(claim) if claim.basis == Basis::MostSeeds => Self::Founding(claim.wait),
                 Some(_) => Self::SeedsNotRunning,

@@ -1,9 +1,7 @@
 //! Keeps the reports that peers have sent in join checks.
 //!
-//! A node that is still searching for its cluster runs a *join check* with each peer that it joins. The peer *reports*
-//! whether it was ever ready, and whether it can dial the node's advertised address. Both facts affect the
-//! [decision](crate::joining::decision) whether the node has found its cluster. That decision reads only the node's
-//! `Knowledge`, so each change of the reports is copied there.
+//! The reports affect the [decision](crate::joining::decision) whether the node has found its cluster. That decision
+//! reads only the node's `Knowledge`, so each change of the reports is copied there.
 
 use std::net::SocketAddr;
 

@@ -2,9 +2,6 @@
 //!
 //! The state also shows whether the node is *unreachable*, which means that peers have failed to dial it, or that their
 //! probes do not arrive. An [`Accusation`] holds the evidence for that.
-//!
-//! A node that has not found its cluster asks each peer that it joins for a *report*, which states whether that
-//! peer was ever ready, and whether it can dial the node.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;

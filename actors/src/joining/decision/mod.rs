@@ -8,8 +8,8 @@
 //! - A node's *group* is the node and the members that it sees. The group *holds* the seeds that belong to it.
 //! - A group that was never ready has a *claim* to found the cluster if it holds more than half of the seeds, or if all
 //!   other seeds are gone.
-//! - In a *join check*, a peer that the node has joined sends a *report*. The report states whether the peer was ever
-//!   ready, and whether it can dial the node.
+//! - A searching node runs a *join check* with each peer that it joins. The peer's *report* states whether the peer was
+//!   ever ready, and whether it can dial the node's advertised address.
 
 use std::time::Duration;
 

@@ -1,10 +1,7 @@
 //! The discovery task, which queries a source for seeds and joins the seeds that are not yet members.
 //!
-//! One such round is a *search*. [`SearchPace`] sets the pauses between the searches. In addition, the task reconnects
-//! quickly to seeds that have left or failed, whenever its [`SeedWatch`] requests that.
-//!
-//! The searches usually continue after the node has joined. The node itself counts as *searching* only until it has
-//! [found its cluster](crate::joining::decision).
+//! [`SearchPace`] sets the pauses between the searches. In addition, the task reconnects quickly to seeds that have
+//! left or failed, whenever its [`SeedWatch`] requests that.
 
 use std::cell::Cell;
 use std::io;

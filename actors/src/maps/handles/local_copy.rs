@@ -1,6 +1,4 @@
 //! Low-level access to this node's copy of a map, for the session store and the admin routes.
-//!
-//! A *cutoff* is the write time before which a copy has dropped entries, by expiry or by eviction.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;

@@ -3,11 +3,11 @@
 //! Each holder evicts according to its own budget, so a small budget does not affect the other holders. A holder
 //! with a small budget asks its peers for the entries that it may have evicted.
 //!
-//! The map of a session store evicts entries instead of refusing writes. Its entries have two classes, and it
-//! prefers to evict *unprotected* entries rather than *protected* entries. A holder evicts by raising a *cutoff* for
-//! the write time of one class. As with a TTL, this leaves no tombstones. A third cutoff applies to the expiry time
-//! that each entry has. A holder dates its writes after those that it has received, up to 15 minutes ahead, so that
-//! a slow clock does not cause early evictions.
+//! The map of a session store evicts entries instead of refusing writes. Its entries have two classes, and it prefers
+//! to evict *unprotected* entries rather than *protected* entries. A holder evicts by raising a cutoff for the write
+//! time of one class. As with a TTL, this leaves no tombstones. A third cutoff applies to the expiry time that each
+//! entry has. A holder dates its writes after those that it has received, up to 15 minutes ahead, so that a slow clock
+//! does not cause early evictions.
 //!
 //! Each holder has its own cutoffs, and no holder adopts those of another. Before a pull, the two holders
 //! exchange their cutoffs and budgets, and then compare only the entries that both keep. The exchange

@@ -14,8 +14,7 @@
 //!
 //! - The node opens the map.
 //! - Another holder of the map recovers from a failure.
-//! - A push/pull (the periodic state exchange between two nodes) shows that another holder's copy has a
-//!   different checksum.
+//! - A push/pull shows that another holder's copy has a different checksum.
 //! - The node has had no push/pull with any holder for `push_pull_interval`. In this case, the node pulls
 //!   from a random holder.
 //! - Another holder asks the node to confirm that it has that holder's entries. A holder asks for this
@@ -26,8 +25,8 @@
 //! delivers nothing new for 30 seconds, or if it exceeds four times the map's size limit plus 4 MiB. Failed
 //! pulls are retried with backoff.
 //!
-//! A pull also serves two special cases. It [*fills*](fill) a new copy with all entries of a synced holder.
-//! It drops [*provisional*](crate::maps::history) entries, which come from an old file, if a more recent copy lacks them.
+//! A pull also serves two special cases. It [fills](fill) a new copy from a synced holder. It drops
+//! [provisional](crate::maps::history) entries if a more recent copy lacks them.
 
 use std::cell::Cell;
 use std::rc::Rc;

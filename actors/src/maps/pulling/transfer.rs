@@ -1,7 +1,6 @@
 //! Fetches a peer's entries page by page, with limits on the total size and on the time without progress.
 //!
-//! A transfer can also verify [*provisional*](crate::maps::history) entries. Those were restored from a file that is so
-//! old that peers may have removed them in the meantime.
+//! A transfer can also verify [provisional](crate::maps::history) entries.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;

@@ -1,7 +1,7 @@
 //! Keeps a map's files up to date.
 //!
-//! The *base* is the file that has all entries. A small map rewrites its base for each change. A large map appends
-//! its changes to a [journal] instead, which a *compaction* later merges into the base.
+//! A small map rewrites its base file for each change. A large map appends its changes to a [journal] instead, which a
+//! *compaction* later merges into the base.
 
 use std::cell::OnceCell;
 use std::pin::pin;

@@ -1,7 +1,7 @@
 //! Finds out whether UDP is blocked, and whether it works again.
 //!
-//! A *UDP check* is an extra ping by datagram. After repeated failures, the node falls back to *packet streams*, which
-//! are TCP connections that carry its packets. An answered check ends that fallback.
+//! A *UDP check* is an extra ping by datagram. After repeated failures, the node falls back to packet streams. An
+//! answered check ends that fallback.
 
 use memberlist_protocol::membership::{MemberState, NodeId};
 use rand::seq::IteratorRandom;

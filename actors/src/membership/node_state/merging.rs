@@ -1,10 +1,10 @@
-//! Merges the membership states that peers send during a push/pull, in which two nodes exchange their member tables.
+//! Merges the membership states that peers send during a push/pull.
 //!
 //! A peer's state is first checked, and then queued. Each turn of the NodeState actor merges one batch of records
 //! from the queue, so that the actor stays responsive.
 //!
-//! Throughout this module, `is_admitted` means that the application has already admitted the peer as a member. A join
-//! is *tentative* if the joining peer may still refuse it after it has seen this node's state.
+//! Throughout this module, `is_admitted` means that the application has already admitted the peer as a member.
+//! `transport::push_pull` explains tentative joins.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};

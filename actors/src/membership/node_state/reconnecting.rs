@@ -1,7 +1,7 @@
 //! Reconnects to missing members after a partition, one attempt at a time.
 //!
 //! An attempt goes to a dead member or to a seed address. It usually pings the target first, then waits for a random
-//! delay, and then runs a push/pull, in which the two nodes exchange their member tables.
+//! delay, and then runs a push/pull.
 
 use std::net::SocketAddr;
 use std::rc::Rc;

@@ -1,8 +1,7 @@
-//! The join check, which helps a starting node to decide whether it has found its cluster. Until then, the node is
-//! *searching*.
+//! The join check, which helps a starting node to decide whether it has found its cluster.
 //!
-//! After each join, a searching node asks the peer whether that peer was ever ready, and whether it can dial the
-//! node. The check continues the stream of the join, so its only new connection is that dial.
+//! After each join, a node that is still searching for its cluster asks the peer whether that peer was ever ready, and
+//! whether it can dial the node. The check continues the stream of the join, so its only new connection is that dial.
 //!
 //! ```text
 //! joiner -> peer:  an empty frame

@@ -1,7 +1,6 @@
 //! Receives, decrypts and decodes packets, and dispatches their messages to the responsible actors.
 //!
-//! A packet arrives as a datagram, or over a *packet stream*, which is a TCP connection that replaces UDP. Only pings
-//! are answered here. A `run` is the number of a node's instance, which changes whenever the node restarts.
+//! A packet arrives as a datagram, or over a packet stream. Only pings are answered here.
 
 use std::cell::RefCell;
 use std::io;

@@ -1,4 +1,4 @@
-//! The caller's side of an upload, which is a message (the *head*) followed by a stream of bytes (the *body*).
+//! The caller's side of an upload.
 //!
 //! The caller's task reads the body, and passes it in pieces to the node's thread, which runs the connection.
 

@@ -5,7 +5,8 @@
 //! backoff, and fails messages that have waited too long.
 //!
 //! A link has two connections, which a [`Carrier`] tells apart: the main connection, and the bulk connection for large
-//! messages.
+//! messages. The dialling node begins the handshake of a connection with a *hello*. The peer responds with a *welcome*,
+//! which states the messages that it has already received, or with a refusal.
 //!
 //! ```text
 //!   Peer::send ──► Link: queue, requests  ◄── connection (a task) ──► the peer's node

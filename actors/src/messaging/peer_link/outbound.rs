@@ -1,7 +1,4 @@
 //! Dials a link's connection, performs its handshake, and runs the connection until it ends.
-//!
-//! In the handshake, this node sends a *hello*. The peer responds with a *welcome*, which states the messages that it
-//! has already received, or with a refusal.
 
 use std::net::SocketAddr;
 use std::pin::pin;

@@ -1,7 +1,4 @@
 //! Admits and serves the link connections that peers have dialled.
-//!
-//! The peer begins the handshake with a *hello*. This node responds with a *welcome*, which states the messages that it
-//! has already received, or with a refusal.
 
 use std::cell::Cell;
 use std::net::SocketAddr;

@@ -1,5 +1,5 @@
-//! The receiving end of an upload. It reads the first message (the *head*), and sends a receipt that accepts or refuses
-//! the upload. Then it passes the body to the handler in pieces, until the handler responds.
+//! The receiving end of an upload. It reads the head, and sends a receipt that accepts or refuses the upload. Then it
+//! passes the body to the handler in pieces, until the handler responds.
 
 use std::net::SocketAddr;
 use std::rc::Rc;

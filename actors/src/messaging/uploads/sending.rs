@@ -1,5 +1,5 @@
-//! The sending end of an upload. It opens a connection, sends the first message (the *head*), and waits for the receipt
-//! that accepts the upload. Then it sends the body in pieces, until the handler responds.
+//! The sending end of an upload. It opens a connection, sends the head, and waits for the receipt that accepts the
+//! upload. Then it sends the body in pieces, until the handler responds.
 
 use std::io;
 use std::rc::Rc;

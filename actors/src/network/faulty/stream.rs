@@ -1,7 +1,7 @@
 //! A stream wrapper that injects faults into the node's end of a connection.
 //!
-//! While no fault concerns the stream, each call takes the *fast path* directly to the inner stream. Otherwise,
-//! writes go through a [`SendBuffer`], and reads are paced or delayed.
+//! While no fault concerns the stream, each call takes the fast path. Otherwise, writes go through a [`SendBuffer`],
+//! and reads are paced or delayed.
 //!
 //! Bytes that a fault has held back are sent when the stream is next polled. This is sufficient because a
 //! node continuously polls the streams that it reads from. After the stream is dropped, its remaining bytes

@@ -1,8 +1,6 @@
 //! Runs [packet streams](crate::context::packet_streams), each in its own task.
 //!
-//! A packet stream is a persistent TCP connection that carries packets if UDP is unavailable. Each node also keeps
-//! one idle stream, the *watched* stream, because its end reveals a peer's crash. A stream carries three kinds of
-//! *records*: packets, status records that serve as keepalives, and a goodbye.
+//! A stream carries three kinds of *records*: packets, status records that serve as keepalives, and a goodbye.
 //!
 //! A node that closes a stream on purpose sends a goodbye record first. Any other end of a stream is reported
 //! to FailureDetector, because the peer may have crashed.

@@ -7,9 +7,9 @@
 //! dialler  -> acceptor:  confirmation (empty), or a refusal   (only for a tentative join)
 //! ```
 //!
-//! Both sides must consent to a join. A join that the joining node may still refuse is *tentative*, and the accepting
-//! side waits for the confirmation before it merges that node's state. Otherwise, the cluster would list the joining
-//! node as a member even if that node's application had refused the join.
+//! Both sides must consent to a join. A join that the joining node may still refuse after it has seen the peer's state
+//! is *tentative*, and the accepting side waits for the confirmation before it merges that node's state. Otherwise, the
+//! cluster would list the joining node as a member even if that node's application had refused the join.
 //!
 //! A push/pull that exchanges only the [`differences`] between two membership tables takes two round trips on
 //! one stream.

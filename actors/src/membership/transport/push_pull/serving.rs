@@ -1,10 +1,10 @@
-//! The accepting side of a push/pull, in which two nodes exchange their member tables and application states.
+//! The accepting side of a push/pull.
 //!
 //! This node reads the peer's state, and responds with its own state or with a refusal. Two cases need a further step:
 //!
 //! - If the peer sends only a *summary* of its table, this node responds with a comparison of the two tables. A second
 //!   round trip then exchanges the records that differ.
-//! - If the peer's join is *tentative*, this node merges the peer's state only after the peer has confirmed the join.
+//! - If the peer's join is tentative, this node merges the peer's state only after the peer has confirmed the join.
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering::Relaxed;

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use memberlist_protocol::link::Lane;
 
-/// Identifies a message of a link by its lane (priority class) and its sequence number in that lane.
+/// Identifies a message of a link by its lane and its sequence number in that lane.
 pub(super) type MessageId = (Lane, u64);
 
 pub(super) struct PendingTable<T> {

@@ -1,7 +1,7 @@
 //! Requests that have been sent over a link and are waiting for responses.
 //!
-//! A response identifies its request by the request's lane (priority class) and sequence number. Responses also have
-//! sequence numbers of their own, which reveal duplicates after a reconnection.
+//! A response identifies its request by the request's lane and sequence number. Responses also have sequence numbers of
+//! their own, which reveal duplicates after a reconnection.
 
 use std::sync::MutexGuard;
 

@@ -2,8 +2,8 @@
 //!
 //! | file | content |
 //! |---|---|
-//! | `<path>` | the *base*, which is a complete copy of the map |
-//! | `<path>.journal` | the changes since the base was written |
+//! | `<path>` | the base |
+//! | `<path>.journal` | the journal |
 //! | `<path>.base.new` | the next base, while a compaction writes it |
 //! | `<path>.lock` | nothing; the file is only locked |
 

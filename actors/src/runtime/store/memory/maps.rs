@@ -1,7 +1,7 @@
 //! The files of persistent maps in a [`MemoryStore`], and simulated power failures.
 //!
-//! As on disk, a map has a *base*, which is a complete copy, and a *journal* of later changes. The files are
-//! identified by name. The file with the empty name is the store's record.
+//! As on disk, a map has a base and a journal. The files are identified by name. The file with the empty name is the
+//! store's record.
 
 use std::io;
 
