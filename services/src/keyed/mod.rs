@@ -1,8 +1,7 @@
 //! Keyed actors (virtual actors): one actor per key in the cluster, started by its first message.
 //!
-//! Each key belongs to a slot (a shard of keys), and each slot belongs to one of the nodes that host the
-//! name. Best-effort placement ("by view") derives the owners from each node's membership view. Fenced
-//! placement derives them from a lease store.
+//! Each key belongs to a slot, and each slot belongs to one of the nodes that host the name. Best-effort placement ("by
+//! view") derives the owners from each node's membership view. Fenced placement derives them from a lease store.
 //!
 //! | part | purpose |
 //! |---|---|
@@ -13,8 +12,13 @@
 //! | `activation` | runs one actor: its start, requests, panics, stop and thread |
 //! | `host` | the actor that connects these parts |
 //!
-//! Each part owns its state, and imports no part that is listed below it. `address` and `builder` are the public API, and
-//! [`crate::placement`] chooses the owners.
+//! Each part owns its state, and imports no part that is listed below it. `address` and `builder` are the public API,
+//! and [`crate::placement`] chooses the owners. That module defines slot, host, offer and placement. The parts share
+//! two more terms:
+//!
+//! - A host's *permit* says whether it may run actors now. That depends on a lease in fenced placement, and on contact
+//!   with peers in best-effort placement.
+//! - A state is *untouched* if it has never changed since the key's first start.
 
 mod activation;
 mod address;

@@ -1,7 +1,7 @@
-//! Maps keys to slots (shards), and slots to hosts by rendezvous hashing.
+//! Maps keys to slots, and slots to hosts by rendezvous hashing.
 //!
-//! A *host* runs the keyed actors of one name on one node. In rendezvous hashing, each pair of a slot and a
-//! host has a pseudo-random [`weight`], and the host with the highest weight owns the slot.
+//! In rendezvous hashing, each pair of a slot and a host has a pseudo-random [`weight`], and the host with the highest
+//! weight owns the slot.
 
 use std::hash::Hasher;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use actix_memberlist::NodeId;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
-/// The number of slots (shards) into which each group of keyed actors is divided.
+/// The number of slots into which each group of keyed actors is divided.
 pub(crate) const SLOTS: u16 = 1024;
 
 /// The index of a slot.

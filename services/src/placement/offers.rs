@@ -1,9 +1,7 @@
 //! The registry entries that describe the hosts of a named group of keyed actors.
 //!
-//! A *host* runs the keyed actors of one name on one node, and has one entry for as long as it runs. While it
-//! is ready to own slots (shards), it has a second entry, called its *offer*. A host that is leaving, is
-//! [outranked](crate::eligibility) or cannot read the lease store withdraws its offer, but still responds to
-//! requests.
+//! A host has one entry for as long as it runs, and its offer is a second entry. A host that is leaving, is
+//! [outranked](crate::eligibility) or cannot read the lease store withdraws its offer, but still responds to requests.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! The registry entries that describe the stores of keyed actors.
 //!
-//! A *store* keeps copies of the states of keyed actors on one node, so that the states survive a crash or a
-//! deploy. Its entries have the same KIND as that of a host, and differ in their labels.
+//! `keyed::backups` implements the stores. Their entries have the same KIND as that of a host, and differ in their
+//! labels.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,4 @@
-//! The current and recent assignment of slots (shards) to hosts, which is called the *placement*. A *host*
-//! runs the keyed actors of one name, or a fenced singleton, on one node.
+//! The current and recent versions of a placement.
 //!
 //! Each version of a placement has a number. A placement lists each host together with the range of versions
 //! that include the host. This list alone determines the owner of every slot in the current version. It also

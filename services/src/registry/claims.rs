@@ -1,4 +1,4 @@
-//! Priority numbers of claims. A claim is a registration that owns its name exclusively. If two actors claim the same
+//! Priority numbers of claims. A *claim* is a registration that owns its name exclusively. If two actors claim the same
 //! name, the claim with the lower number wins on all nodes.
 //!
 //! The claiming node derives the number from how many members it can reach. After a partition heals, the side

@@ -24,9 +24,8 @@ pub(crate) const STANDBY: &str = "services.waits/1";
 /// mode. A node's store of kept states has an entry of the same KIND, with another label.
 pub(crate) const HOST: &str = "services.host/1";
 
-/// The KIND of a registry entry that announces that a host of keyed actors is ready to own slots (shards of
-/// keys). The entry's label holds two values: the host's registration number, and its lease duration in
-/// milliseconds.
+/// The KIND of the offer of a host of keyed actors. The entry's label holds two values: the host's registration number,
+/// and its lease duration in milliseconds.
 pub(crate) const OFFER: &str = "services.offer/1";
 
 /// The KIND of the claim of `while_claimed` and of a scheduled job.

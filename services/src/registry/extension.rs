@@ -13,8 +13,7 @@ use super::replica::{Event, Transition};
 ///
 /// The first four methods are called while the registry is locked, so they must not use the registry.
 pub(crate) trait Extension: Any + Send + Sync {
-    /// Called when the hub of a topic opens or closes on any node. A hub receives a topic's messages for all
-    /// subscribers on its node.
+    /// Called when the hub of a topic opens or closes on any node.
     fn on_hub_event(&self, _event: &Event, _local_id: &NodeId) {}
 
     /// Called when a peer joins or is gone.

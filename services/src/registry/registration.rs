@@ -1,7 +1,6 @@
 //! Adds local actors to the registry, and defines the guard that keeps them registered.
 //!
-//! Each registration gets a number that is unique on this node. Peers address their messages to that number. A
-//! *claim* is a registration that owns its name exclusively.
+//! Each registration gets a number that is unique on this node. Peers address their messages to that number.
 
 use std::fmt;
 use std::sync::Arc;

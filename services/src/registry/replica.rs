@@ -3,8 +3,8 @@
 //! The registry keeps a *copy* of each node's entries. An entry is in one of these states:
 //!
 //! - It is *unlisted* while its node is not a *present* member (alive or suspected).
-//! - Otherwise it is *listed*. A listed entry is *visible* to lookups, unless it is a claim that loses to another
-//!   claim of its name. Such a claim is *hidden*. A claim is an entry that owns its name exclusively.
+//! - Otherwise it is *listed*. A listed entry is *visible* to lookups, unless it is a claim that loses to another claim
+//!   of its name. Such a claim is *hidden*.
 //!
 //! Replication between nodes is in [`updates`], and changes to the membership are in [`members`].
 

@@ -2,9 +2,6 @@
 //!
 //! A change is made while [`State`] is locked. Its side effects run afterwards, in [`Registry::finish_change`], because
 //! they may run application code.
-//!
-//! A *claim* is a registration that owns its name exclusively. If two nodes claim the same name, the lower priority
-//! number wins; see [`claims`](super::claims).
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};

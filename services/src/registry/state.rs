@@ -1,8 +1,7 @@
 //! The registry state that is guarded by one lock: the entries and everything that observes them.
 //!
 //! [`State::change`] changes the entries, and passes the resulting events to watchers, waiting tasks and
-//! [extensions](super::extension). A *claim* is a registration that owns its name exclusively, and a *standby* is a
-//! task that waits to claim a name.
+//! [extensions](super::extension). A *standby* is a task that waits to claim a name.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

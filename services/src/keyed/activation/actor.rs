@@ -1,5 +1,5 @@
-//! The part of an activation (one run of a keyed actor) that depends on the actor's type. It creates the actor,
-//! restores its state, polls it and records its end.
+//! The part of an activation that depends on the actor's type. It creates the actor, restores its state, polls it and
+//! records its end.
 //!
 //! Once the actor is in its actix context, only the futures of that context can access it. One of those futures,
 //! the [`Pump`], passes requests to the actor and saves it. This module controls the pump through the flags in

@@ -1,7 +1,7 @@
-//! The keys on a host, with their request queues and their activations (running actors).
+//! The keys on a host, with their request queues and their activations.
 //!
-//! Keys are grouped by slot (shard). While requests are queued, a periodic scan, the sweep, rejects those that
-//! are about to time out. The deadlines of requests are on the monotonic clock, but the sweep is scheduled on the
+//! Keys are grouped by slot. While requests are queued, a periodic scan, the sweep, rejects those that are about to
+//! time out. The deadlines of requests are on the monotonic clock, but the sweep is scheduled on the
 //! [lease clock](clock), like all timers of a host.
 
 use std::collections::BTreeMap;

@@ -1,5 +1,5 @@
-//! Runs one instance of a keyed actor or singleton, from start to stop, in its own task. Such an instance is
-//! called an activation.
+//! Runs one instance of a keyed actor or singleton, from start to stop, in its own task. Such an instance is called an
+//! *activation*.
 //!
 //! The task owns the actor's context, and polls it only while the host is permitted to run actors. An actor
 //! therefore never runs after its lease has expired, even after a process pause. An actor that does not stop
@@ -112,7 +112,7 @@ pub(crate) struct Activation {
     has_begun_request: AtomicCell<bool>,
 
     // The ownership of the key.
-    /// Whether the key's slot (shard) is open on this host, or was open until the key began to move.
+    /// Whether the key's slot is open on this host, or was open until the key began to move.
     pub(crate) is_slot_open: AtomicCell<bool>,
     /// Whether another actor may have run for the key since this one has started.
     may_be_outdated: AtomicCell<bool>,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::Activation;
 
 thread_local! {
-    /// The activation (running keyed actor) that this thread is polling.
+    /// The activation that this thread is polling.
     pub(super) static CURRENT_ACTIVATION: Cell<Option<Arc<Activation>>> = const { Cell::new(None) };
 }
 

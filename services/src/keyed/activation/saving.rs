@@ -1,8 +1,7 @@
 //! Saves the state of a running actor for `keep_state`, and holds its responses back until the state is safe.
 //!
-//! A save encodes the actor as a JSON text, and commits that text to the node's store of kept states. The store
-//! keeps the responses that must wait for a backup. A state is called *untouched* if it has never changed since
-//! the key's first start.
+//! A save encodes the actor as a JSON text, and commits that text to the node's store of kept states. The store keeps
+//! the responses that must wait for a backup.
 
 use std::cell::Cell;
 use std::sync::Arc;

@@ -23,7 +23,7 @@ pub(super) struct Entry {
     pub(super) written: Version,
     /// The time of the last request. Requests that change nothing update it only now and then.
     pub(super) last_request: Instant,
-    /// `None` while the state is *untouched*: it is still as its actor started.
+    /// `None` while the state is untouched.
     pub(super) last_change: Option<Instant>,
     /// Whether the state was written while its owner could not reach most of the other hosts.
     pub(super) is_from_minority: bool,

@@ -3,9 +3,6 @@
 //! Usually the owners of the slots move their backups away, and retire the copies here. But an owner may have crashed,
 //! and its successor may wait for a lease. So the leaving store asks the staying stores what they have, and sends them
 //! the other copies as a *deposit*. Whatever remains unconfirmed at the end of the leave is counted as lost.
-//!
-//! Each owner of a slot writes in its own *epoch*, and that owner's store is the epoch's *writer*. A store has
-//! *promised* the highest epoch that it has seen. One history *covers* another if it includes all its changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

@@ -1,8 +1,8 @@
 //! The versions of a slot's copies. A copy's history shows whether the copy continues another copy, or has
 //! diverged from it.
 //!
-//! Each owner of a slot begins an *epoch*, and numbers its changes within that epoch. A history holds the epochs of
-//! the copy's last 16 owners, each with the number of its last change.
+//! Each owner of a slot numbers its changes within its epoch. A history holds the epochs of the copy's last 16 owners,
+//! each with the number of its last change.
 
 use serde::{Deserialize, Serialize};
 

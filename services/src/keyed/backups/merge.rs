@@ -2,7 +2,7 @@
 //! served the slot.
 //!
 //! The history of a copy shows which changes it has seen. If only one side has changed a key, that change is kept. If
-//! both have, the change with the higher [`rank`] wins. A state is *untouched* while it is still as its actor started.
+//! both have, the change with the higher [`rank`] wins.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

@@ -1,8 +1,7 @@
 //! The messages that hosts send to the stores of other nodes.
 //!
-//! A store holds copies of slots, which are shards of keys with their actors' states. A slot's owner keeps a backup up
-//! to date with [`Backup`]. A new owner sends a [`Claim`] with a higher [`Epoch`], and each store *promises* to refuse
-//! lower epochs from then on. Times travel as ages, because the clocks of nodes cannot be compared.
+//! A slot's owner keeps a backup up to date with [`Backup`]. A new owner sends a [`Claim`] with a higher [`Epoch`].
+//! Times travel as ages, because the clocks of nodes cannot be compared.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,7 +1,8 @@
 //! The copies of the states that `keep_state` protects.
 //!
-//! Each hosting node has one [`Store`] for each name. It holds the slots that the node owns, and backups of
-//! slots that other nodes own. A store responds on the node's thread, and outlives restarts of its host.
+//! Each hosting node has one [`Store`] for each name, so that the states survive a crash or a deploy. This *store* is
+//! unrelated to the lease store. It holds copies of the slots that the node owns, and backups of slots that other nodes
+//! own. A store responds on the node's thread, and outlives restarts of its host.
 //!
 //! ```text
 //!  actor      owner's store       backup's store      other stores      new owner
@@ -14,8 +15,14 @@
 //!                                       │                   │◄── Retire ────│
 //! ```
 //!
-//! A slot is a shard of keys. An *epoch* is one period of ownership of a slot, and the *history* of a copy lists the
-//! changes that it includes from each epoch.
+//! - An *epoch* is one period of ownership of a slot. Its *writer* is the owner's store.
+//! - The *history* of a copy lists the changes that it includes from each epoch. One history *covers* another if it
+//!   includes all of the other's changes.
+//! - Before a new owner opens a slot, it *recovers* the slot's latest states: it sends a *claim* with a higher epoch to
+//!   each store, which responds with a description of its copy.
+//! - A store *promises* the highest epoch that it has seen, and refuses all lower epochs from then on.
+//! - A change is *acknowledged* once a backup has confirmed it. Responses are held until then.
+//! - Once a new backup is complete, the owner *retires* the copies on all other stores, which then drop them.
 //!
 //! The placement and the handoff decide who may run a slot's actors. This module decides only which states
 //! the actors start from. It keeps three rules:

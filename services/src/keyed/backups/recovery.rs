@@ -7,9 +7,6 @@
 //! - **Other copies are retired** once the new backup is complete. A store remembers the history that
 //!   replaced its copy. A later owner can therefore tell that a copy is outdated, even if the newer copies
 //!   are gone.
-//!
-//! A store holds one node's copies of the slots. An *epoch* is one period of ownership of a slot, and its *writer* is
-//! the owner's store. One history *covers* another if it includes all of the other's changes.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

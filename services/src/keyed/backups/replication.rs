@@ -5,8 +5,7 @@
 //! crash. Hosts on the same machine rank last. If a store needs more than half a second, the owner sends the
 //! whole slot to a quicker host, if there is one.
 //!
-//! A *review* visits all owned slots. It moves each backup to the best store, and *retires* the copies on the other
-//! stores, which then drop them.
+//! A *review* visits all owned slots. It moves each backup to the best store, and retires the other copies.
 
 use std::time::{Duration, Instant};
 

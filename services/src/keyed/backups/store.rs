@@ -1,8 +1,7 @@
-//! A node's copies of the slots of one name. A slot is a shard of keys, and its copy holds their actors' states. The
-//! node either owns a slot and changes its copy, or holds the copy as a backup.
+//! A node's copies of the slots of one name. A copy holds the states of the slot's actors. The node either owns a slot
+//! and changes its copy, or holds the copy as a backup.
 //!
-//! Each owner writes in its own *epoch*. When a new owner claims a slot with a higher epoch, the previous owner is
-//! *deposed*. A change is *acknowledged* once it has a backup, and responses are held until then.
+//! When a new owner claims a slot with a higher epoch, the previous owner is *deposed*.
 //!
 //! `writes` has the changes that local actors make, `outbox` the updates that protect those changes, and `serving` the
 //! responses to other nodes.

@@ -1,7 +1,6 @@
 //! The recoveries that a host has in progress, and their claims to the other stores.
 //!
-//! Before a host opens a slot, it *recovers* the slot's latest states. To that end it sends a *claim* to each store,
-//! which responds with a description of its copy. One claim is in flight to each store, and covers many slots.
+//! One claim is in flight to each store, and applies to many slots.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

@@ -1,8 +1,8 @@
 //! Fenced placement: the host reads its slots from the lease store, and takes turns with other hosts to
 //! propose changes.
 //!
-//! Placement depends only on the host list in the lease store, not on gossip. Each write raises the version
-//! of that list. An *offer* is a host's announcement in the registry that it is ready to be listed.
+//! Placement depends only on the host list in the lease store, not on gossip. Each write raises the version of that
+//! list.
 //!
 //! - **Changes.** One second after a host publishes or withdraws its offer, one of the hosts in the current
 //!   list proposes a new host list. The hosts take turns to propose, in the order in which they are listed. A

@@ -1,7 +1,6 @@
 //! The lease of a host in fenced placement, and the rules for proposing a new placement.
 //!
-//! The lease store holds the *placement*: the list of the hosts that own the slots. Each write raises its
-//! `version`. An *offer* is a host's announcement in the registry that it is ready to be listed.
+//! The lease store holds the placement as a list of hosts. Each write raises its `version`.
 //!
 //! A host's lease starts when the host *sent* its last successful lease store call. Before a peer takes over
 //! one of that host's slots, the peer waits slightly longer than a lease. That wait starts when the peer

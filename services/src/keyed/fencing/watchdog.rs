@@ -3,8 +3,8 @@
 //! The host sets a heartbeat flag on each tick, and the watchdog checks that flag from the node's thread. It reacts in
 //! two stages:
 //!
-//! 1. After a short block, it withdraws the host's *offer* to own slots, if another host may be handing off its
-//!    slots. That host then skips the blocked host as a successor.
+//! 1. After a short block, it withdraws the host's offer, if another host may be handing off its slots. That host then
+//!    skips the blocked host as a successor.
 //! 2. After the [`hung_timeout`], it removes the host from the registry, so that the host's keys move.
 
 use std::sync::{Arc, Weak};

@@ -1,8 +1,8 @@
 //! Releases a slot although some of its actors are still busy.
 //!
 //! The previous owner lists the busy keys in its release, and keeps running their actors, which are then called
-//! stragglers. The new owner serves the slot's other keys. It collects the stragglers' states, and serves each of
-//! the busy keys when the previous owner no longer lists it. The list moves with the slot.
+//! *stragglers*. The new owner serves the slot's other keys. It collects the stragglers' states, and serves each of the
+//! busy keys when the previous owner no longer lists it. The list moves with the slot.
 //!
 //! The new owner redirects the requests for a busy key to its straggler, which still begins some of them
 //! (`activation::late_requests`). All other requests are retried until the straggler has stopped. A host of version

@@ -1,5 +1,4 @@
-//! Best-effort placement, in which each host computes which slots it owns from the list of ready hosts in its
-//! local registry. A host announces there that it is ready by publishing an *offer*.
+//! Best-effort placement, in which each host computes which slots it owns from the offers in its local registry.
 //!
 //! The new owner of a slot waits until each previous owner has either released the slot or been declared
 //! dead.

@@ -16,9 +16,9 @@
 //!    │◄── result ─────┼─────────────────┼────────────────────────────┼──────────────────│
 //! ```
 //!
-//! When a host joins, slots move in the same way, starting with the new host's offer. At any time one host
-//! has custody of a slot's states, and that host counts any that are lost. With `keep_state`, the handoff
-//! carries no states, and the new owner recovers them from the stores in `backups`.
+//! When a host joins, slots move in the same way, starting with the new host's offer. At any time one host has
+//! *custody* of a slot's saved states: that host is responsible for them, and counts any that are lost. With
+//! `keep_state`, the handoff carries no states, and the new owner recovers them from the stores in `backups`.
 //!
 //! When a host joins or leaves, each affected slot moves from its old owner to a new owner in these steps:
 //!

@@ -12,9 +12,8 @@
 //! In any phase, a slot is *draining* while its actors are being stopped. A draining slot is neither opened
 //! nor released.
 //!
-//! A slot is a shard of keys. When it moves, the saved states of its actors move with it. One host at a time has
-//! *custody* of those states, and counts any that are lost. The *generation* increases with each owner, and so shows
-//! which of two sets of states is newer. In best-effort placement, each owner adds one when it opens the slot. In
+//! When a slot moves, the saved states of its actors move with it. The *generation* increases with each owner, and so
+//! shows which of two sets of states is newer. In best-effort placement, each owner adds one when it opens the slot. In
 //! fenced placement, the generation is the last placement version in which the owner had the slot. States that a host
 //! stores without custody are only a *copy*.
 

@@ -1,8 +1,8 @@
 //! Manages all slots of a group of keyed actors on one host, by applying placements and handoff messages to
 //! them.
 //!
-//! A slot is a shard of keys, and a placement assigns each slot to a host. This module runs no actors. It queues
-//! [`SlotAction`]s, which the host then applies to the actors. [`super::slot`] has the state machine of one slot.
+//! This module runs no actors. It queues [`SlotAction`]s, which the host then applies to the actors. [`super::slot`]
+//! has the state machine of one slot.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -16,7 +16,7 @@ use crate::keyed::slot_table::SlotTable;
 use crate::placement::hashing::{HostId, Slot};
 use crate::placement::versions::{Placement, Rule};
 
-/// One host's state for all slots (shards) of a group of keyed actors.
+/// One host's state for all slots of a group of keyed actors.
 pub(crate) struct Slots {
     pub(crate) local_host: HostId,
     pub(crate) mode: PlacementMode,

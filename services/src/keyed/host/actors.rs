@@ -1,10 +1,7 @@
-//! Starts the actor of a key, and handles its end. One run of an actor is called an activation.
+//! Starts the actor of a key, and handles its end.
 //!
 //! A new actor gets its state from one of two places. With `keep_state`, the state is in the node's store
-//! ([`SharedStore`]). With `hand_over`, it waits in the key's slot (shard).
-//!
-//! A *straggler* is an actor that is still running after its slot has been released to another host. A state is
-//! *untouched* if it has never changed since the key's first start.
+//! ([`SharedStore`]). With `hand_over`, it waits in the key's slot.
 
 use std::sync::Arc;
 

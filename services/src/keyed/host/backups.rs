@@ -1,7 +1,7 @@
 //! The host's periodic work for `keep_state`: it sends backups, expires states, and samples the states of its peers.
 //!
-//! The node's store ([`SharedStore`]) holds the states of the host's own slots (shards of keys), and backups for other
-//! hosts. A response normally waits until a second store has confirmed the changes before it.
+//! The states are in the node's [`SharedStore`]. A response normally waits until a second store has confirmed the
+//! changes before it.
 
 use std::sync::Arc;
 use std::time::Instant;

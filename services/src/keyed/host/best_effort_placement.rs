@@ -1,8 +1,7 @@
 //! The host's periodic work with best-effort placement, in which each node derives the placement from its own view.
 //!
-//! A host that is ready to own slots (shards of keys) publishes an *offer* in the registry, and the slots are divided
-//! among the hosts with offers. A host that has been out of touch with its peers may have been replaced. Its permit to
-//! run actors is then suspended until the peers have confirmed its slots.
+//! The slots are divided among the hosts with offers. A host that has been out of touch with its peers may have been
+//! replaced. Its permit to run actors is then suspended until the peers have confirmed its slots.
 
 use std::time::{Duration, Instant};
 

@@ -1,9 +1,7 @@
-//! The host's periodic work with fenced placement, in which the lease store lists the hosts that own slots (shards
-//! of keys).
+//! The host's periodic work with fenced placement, in which the lease store lists the hosts that own slots.
 //!
-//! Each successful read of the lease store renews the host's lease, which permits the host to run actors. A host with
-//! a lease publishes an *offer* to own slots in the registry. It also *proposes* changes, by writing a new placement
-//! to the lease store.
+//! Each successful read of the lease store renews the host's lease, which permits the host to run actors. A host with a
+//! lease publishes an offer. It also *proposes* changes, by writing a new placement to the lease store.
 
 use std::time::Instant;
 

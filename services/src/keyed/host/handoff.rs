@@ -1,8 +1,7 @@
 //! The new owner's side of a handoff.
 //!
-//! The new owner of a slot (a shard of keys) asks each previous owner to *release* the slot. The response carries
-//! the slot's actor states, and lists the keys whose actors are still busy. This module sends those requests and
-//! applies the responses.
+//! The new owner of a slot asks each previous owner to release the slot. The response carries the slot's actor states,
+//! and lists the keys whose actors are still busy. This module sends those requests and applies the responses.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

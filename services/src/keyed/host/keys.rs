@@ -1,5 +1,5 @@
-//! Queues the requests for a host's keys, and applies the changes in a slot (a shard of keys) to the actors and
-//! queued requests of that slot's keys.
+//! Queues the requests for a host's keys, and applies the changes in a slot to the actors and queued requests of that
+//! slot's keys.
 
 use std::cell::LazyCell;
 use std::sync::Arc;

@@ -1,8 +1,7 @@
-//! Moves the states of actors that are still busy when their slot (a shard of keys) is released to its new owner.
+//! Moves the states of actors that are still busy when their slot is released to its new owner.
 //!
-//! Such an actor keeps running on the previous owner, where it is called a *straggler*. The new owner treats its key
-//! as *busy*, and starts no actor for it. The new owner sends [`Collect`] requests to fetch the straggler's changes,
-//! called *late states*, until the straggler has stopped.
+//! Such an actor is a straggler (see `handoff::busy_keys`). The new owner starts no actor for its key, and sends
+//! [`Collect`] requests to fetch the straggler's changes, called *late states*, until the straggler has stopped.
 
 use std::sync::Arc;
 use std::time::Instant;

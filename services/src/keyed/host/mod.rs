@@ -1,16 +1,10 @@
-//! The actor that runs this node's share of a named group of keyed actors. This actor is called a host.
+//! The host: the actor that runs this node's share of a named group of keyed actors.
 //!
 //! After each event the host [advances](Host::advance): it updates the placement from the view or the
 //! lease store, requests and releases slots, and starts and stops actors. The host runs on the same thread as
 //! the application's actors, unless those have [threads of their own](super::activation::workers).
 //!
-//! The methods of [`Host`] are grouped by topic in the modules of this directory. They use these terms:
-//!
-//! - A *slot* is a shard of keys, and the *placement* assigns the slots to hosts.
-//! - An *offer* is the registry entry with which a host announces that it is ready to own slots.
-//! - The *permit* says whether the host may run actors now. It depends on the lease, or on contact with peers.
-//! - The *store* holds the node's kept states and backups if the actors use `keep_state`. It is unrelated to
-//!   the lease store.
+//! The methods of [`Host`] are grouped by topic in the modules of this directory.
 
 use std::cell::RefCell;
 use std::rc::Rc;

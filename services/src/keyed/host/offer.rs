@@ -1,5 +1,4 @@
-//! Publishes and withdraws a host's offer, the registry entry that announces that the host is ready to own
-//! slots (shards of keys).
+//! Publishes and withdraws a host's offer.
 //!
 //! A replica that is starting, drained or shutting down is [ineligible](crate::eligibility) for work. Its host
 //! makes an offer only if no host in a better state competes with it.

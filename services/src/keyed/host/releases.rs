@@ -1,7 +1,7 @@
 //! The previous owner's side of a handoff.
 //!
-//! The new owner of some slots (shards of keys) asks this host to *release* them. This host responds with those
-//! slots that it can release now, and with their actor states. It notifies the new owner when to ask for the rest.
+//! The new owner of some slots asks this host to release them. This host responds with those slots that it can release
+//! now, and with their actor states. It notifies the new owner when to ask for the rest.
 //!
 //! The request has three variants, because hosts of older versions support only the older ones.
 

@@ -3,9 +3,6 @@
 //! A queued request is answered in one of three ways. If the actor has a result immediately, the response carries
 //! it. Otherwise the host *holds* the response until the result exists. If too many responses are held, the host
 //! responds without a result, and sends the result later in an [`Answer`].
-//!
-//! Each key belongs to a *slot* (a shard of keys), which one host owns. The host's *permit* says whether it may run
-//! actors now. That depends on a lease in fenced placement, and on contact with peers in best-effort placement.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

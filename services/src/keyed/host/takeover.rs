@@ -1,10 +1,8 @@
 //! Recovers the states of a slot from the stores before the slot opens. Also exchanges states with hosts that
 //! have no store, because they use `hand_over` or an earlier version of this library.
 //!
-//! A slot is a shard of keys, and a store holds a node's copies of the states of `keep_state`. To *recover* a slot,
-//! its new owner sends *claims* to the other stores, and merges their copies. A host has *custody* of a slot while
-//! it is responsible for the states in the slot's handoff. To *export* a slot is to move its recovered states from the
-//! store into that handoff, for a new owner without a store.
+//! In a recovery, the new owner merges the copies of the other stores. To *export* a slot is to move its recovered
+//! states from the store into the slot's handoff, for a new owner without a store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;

@@ -1,7 +1,7 @@
 //! Sends a request to its key's host, follows redirects, and retries while the key moves.
 //!
-//! Each key belongs to a slot (a shard of keys), and each slot to one host. A host that does not own the slot refuses
-//! the request, and names the owner if it knows one. A request is retried only if it was certainly not handled.
+//! A host that does not own the key's slot refuses the request, and names the owner if it knows one. A request is
+//! retried only if it was certainly not handled.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

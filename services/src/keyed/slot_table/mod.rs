@@ -1,4 +1,4 @@
-//! A table with one value for each slot (shard of keys), which caches a summary of its values.
+//! A table with one value for each slot, which caches a summary of its values.
 //!
 //! A host ticks several times per second even while it is idle, because the tick proves that its thread is not
 //! blocked. With the summary, such a tick visits no slot. Every mutable access discards the summary, so no

@@ -1,4 +1,4 @@
-//! Replication of ended claims. A claim is a registration that owns its name exclusively.
+//! Replication of ended claims.
 //!
 //! Nodes need the previous claim of a name to derive the priority number of the next claim. Ended claims also
 //! let a reconnected node discover that a peer took over one of its names while it was disconnected.

@@ -1,5 +1,4 @@
-//! Updates the entries of a node when it joins, fails or becomes unreachable. The entries of a member are *listed*,
-//! which makes them available to lookups. They are *unlisted* when the member is gone.
+//! Updates the entries of a node when it joins, fails or becomes unreachable.
 //!
 //! A node may have 100,000 entries. One call therefore changes at most [`SLICE`] of them, and
 //! [`settle`](EntryTable::settle) continues with the rest. A node is *unsettled* until all its entries are done. A

@@ -1,8 +1,8 @@
 //! Replication of registry entries between nodes.
 //!
-//! Each node gives its own changes consecutive version numbers. An entry's registration number is the version
-//! of the change that created it. Peers keep a *copy* of each node's entries, and a copy is correct if it
-//! includes all changes up to its version. A copy is updated in one of two ways:
+//! Each node gives its own changes consecutive version numbers. An entry's registration number is the version of the
+//! change that created it. A peer's copy of a node's entries is correct if it includes all changes up to its version. A
+//! copy is updated in one of two ways:
 //!
 //! - **Changes** that directly follow the copy's version.
 //! - **Pages** of a snapshot of all current entries, if the change log does not reach back far enough. Each
@@ -10,7 +10,7 @@
 //!   the pages, and are skipped if a page already included them.
 //!
 //! A copy is *confirmed* once it is known to be up to date, after its node has joined or rejoined. Until then, its
-//! *claims*, the entries that own their names exclusively, may be stale.
+//! claims may be stale.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Included, Unbounded};

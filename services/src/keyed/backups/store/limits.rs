@@ -1,7 +1,6 @@
 //! The limits on the number and the size of the states in a store.
 //!
-//! A state is *untouched* while it is still as its actor started. Nothing is lost with such a state, so the store
-//! evicts it when a new key needs the room.
+//! Nothing is lost with an untouched state, so the store evicts it when a new key needs the room.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! The updates that a slot's owner sends to other stores, and the effect of their verdicts.
 //!
-//! A new backup first gets the whole slot, and then only the changes. Once that backup is complete, the owner *retires*
-//! the copies on all other stores. A confirmed change is *acknowledged*, which releases the responses that wait for it.
+//! A new backup first gets the whole slot, and then only the changes. Once that backup is complete, the owner retires
+//! the other copies.
 
 use std::time::Instant;
 

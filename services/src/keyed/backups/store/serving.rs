@@ -1,7 +1,6 @@
 //! A store's responses to the owners of slots on other nodes.
 //!
-//! Each owner of a slot writes in its own *epoch*. A store that receives a claim *promises* to refuse all lower epochs.
-//! It drops its copy only for one whose history *covers* the local one, that is, includes all its confirmed changes.
+//! A store drops its copy only for one whose history includes all confirmed changes of the local copy.
 
 use std::time::Instant;
 

@@ -1,7 +1,7 @@
 //! The changes that a slot's owner makes to its copy.
 //!
 //! An actor *attaches* to the state of its key, *commits* its changes, and *detaches* when it stops. Its responses are
-//! held until the changes before them have a backup. A state is *untouched* while it is still as its actor started.
+//! held until the changes before them have a backup.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! The keys that a slot's new owner cannot serve yet, because their actors still run on an earlier owner.
 //!
-//! Such an actor is called a *straggler*. The new owner polls its host with [`Collect`] requests. Each response
-//! carries the straggler's latest change, and the next request carries the [`Receipt`] for that change.
+//! The new owner polls each straggler's host with [`Collect`] requests. Each response carries the straggler's latest
+//! change, and the next request carries the [`Receipt`] for that change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,4 @@
-//! The *stragglers* of a host: the actors that still run after the host has released their slot. The slot's new
-//! owner collects their changes, and confirms each with a [`Receipt`].
+//! The stragglers of a host. The new owner of their slot collects their changes, and confirms each with a [`Receipt`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,8 +1,7 @@
 //! The two sides of a slot's handoff from its previous owner to its new owner.
 //!
-//! One host at a time has *custody* of a slot's saved actor states: it is responsible for them, and counts any that are
-//! lost. A *fresh* handoff transfers that custody. Any other handoff carries only a copy of the states. The
-//! *generation* of a handoff increases with each owner of the slot.
+//! A *fresh* handoff transfers the custody of the slot's saved states. Any other handoff carries only a copy of the
+//! states.
 
 use std::time::Instant;
 

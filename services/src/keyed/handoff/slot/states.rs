@@ -1,7 +1,6 @@
 //! Tracks a slot's running actors and saved actor states.
 //!
-//! One host at a time is responsible for the saved states, and reports those that it drops as lost. Other hosts may
-//! have copies. A slot is *draining* while its actors are being stopped.
+//! The host with custody reports the states that it drops as lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
