@@ -1,7 +1,8 @@
 //! The generic cell rate algorithm (GCRA), without a clock.
 //!
-//! Each request adds its cost, times the interval between two requests, to the *debt* of its key. Time repays the
-//! debt. A request is allowed if the debt then stays within the time that a whole burst takes to repay.
+//! Each request adds its cost, times the interval between two requests, to the *debt* of its key. Time repays the debt,
+//! so the debt states the key's usage as the time that must pass until the key has its whole burst again. A request is
+//! allowed if the debt then stays within the time that a whole burst takes to repay.
 
 use std::time::Duration;
 

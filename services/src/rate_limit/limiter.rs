@@ -1,9 +1,4 @@
 //! The handle of a rate limiter, and the path of a check.
-//!
-//! Each key belongs to a slot, and the replica that owns the slot decides. If the owner is *late*, which means that it
-//! does not respond in time, this replica decides alone from its *share* of the limit. It records what it allows as
-//! *charges*, and passes them to the owner afterwards. A key's *debt* is its usage, as the time that it takes to repay.
-//! A slot is *orphaned* for a short time after its owner has crashed. The replicas that can own slots are the *hosts*.
 
 use std::fmt;
 use std::hash::Hasher;

@@ -56,6 +56,14 @@
 //! `rate-limit-actix-web`, or `rate-limit-tower` for any tower server. `rate-limit-tower` has only `layer`
 //! and `layer_async`.
 
+// The private modules use these terms. `gcra` defines a key's debt.
+//
+// - A *host* is a replica that has put an *offer* to own slots into the registry.
+// - Keys are hashed to slots. Each slot has one host as its *owner*, which normally decides.
+// - An owner is *late* if it does not respond in time. Each replica then decides alone from its *share* of the limit.
+//   It records what it allows as *charges*, and passes them to the owner afterwards.
+// - A slot is *orphaned* for a short time after its owner has crashed.
+
 #[cfg(feature = "rate-limit-actix-web")]
 mod actix;
 pub(crate) mod allowance;

@@ -1,6 +1,4 @@
 //! The owner of each slot of a rate limiter.
-//!
-//! A replica becomes a *host* by adding an *offer* to the registry. Each slot of keys is owned by one of the hosts.
 
 use std::sync::Arc;
 

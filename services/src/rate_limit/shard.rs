@@ -1,8 +1,4 @@
 //! One replica's record of the keys of one slot.
-//!
-//! A key's *debt* is its usage, as the time that it takes to repay. The slot's owner normally decides. While the owner
-//! is late, each of the `hosts` replicas decides from its *share* of the limit, and records what it allows as
-//! *charges*.
 
 use super::gcra::{Decision, Limit, MAX_DEBT, Nanos};
 use super::messages::SlotTransfer;

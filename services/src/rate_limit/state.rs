@@ -1,7 +1,4 @@
 //! The state of one rate limiter on one node, and its responses to peers.
-//!
-//! Keys are hashed to *slots*, and each slot has one replica as its *owner*. A key's *debt* is its usage. If the owner
-//! is *late* with its responses, this replica decides alone, and records what it allows as *charges* for the owner.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};

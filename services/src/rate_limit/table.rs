@@ -1,5 +1,4 @@
-//! A bounded table of the keys of one slot that are in debt. A key's debt is its usage, as the time that must pass
-//! until the key has its whole burst again.
+//! A bounded table of the keys of one slot that are in debt.
 //!
 //! It is a sorted list, because that needs 16 bytes for a key, and a slot has only a thousandth of all keys.
 

@@ -1,7 +1,4 @@
 //! The background work of a rate limiter: it follows the hosts, passes debts to their owners, and frees memory.
-//!
-//! A *host* is a replica that has put an *offer* to own slots of keys into the registry. A *debt* is the usage of a
-//! key, and a *charge* is usage that this replica has allowed while the key's owner did not respond.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;

@@ -1,8 +1,8 @@
 //! Scheduled jobs, which run on one replica for each occurrence of a [`Schedule`](crate::Schedule).
 //!
-//! A job combines two existing mechanisms. A claim, as in `while_claimed`, selects the replica that runs the
-//! job. A shared map or a row of the lease store stores the job's progress, which is called its *record*. A
-//! *turn* is an uninterrupted period in which one replica owns the job.
+//! A job combines two existing mechanisms. A claim, as in `while_claimed`, selects the replica that runs the job. A
+//! shared map or a row of the lease store stores the job's progress, which is called its *record*. An *occurrence* is a
+//! time at which the job is due. A *turn* is an uninterrupted period in which one replica owns the job.
 //!
 //! ```text
 //!  task:    stand by ──► claim ──► turn ──► resign          ends with a leave, a stop, a lost claim,

@@ -1,6 +1,6 @@
 //! Decides the next step of a scheduled job, based on the job's progress record and the current time.
 //!
-//! An *occurrence* is a time at which the job is due. What happens to late occurrences depends on the cause:
+//! What happens to late occurrences depends on the cause:
 //!
 //! - After a *handoff*, which is the short delay while the job moves to another replica, they all run.
 //! - After *downtime*, in which no replica could run the job, only the latest ones run, as the [`Policy`] allows.

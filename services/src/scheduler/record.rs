@@ -1,6 +1,5 @@
-//! The progress record of a scheduled job. It tells the next replica that takes over the job which
-//! occurrences have been handled. An *occurrence* is a time at which the job is due, and a *run* is one attempt to
-//! execute the job.
+//! The progress record of a scheduled job. It tells the next replica that takes over the job which occurrences have
+//! been handled. A *run* is one attempt to execute the job.
 //!
 //! The record is stored as JSON in the lease store and in map files. Later releases may only add fields with
 //! defaults.

@@ -1,5 +1,4 @@
-//! Runs a scheduled job during one *turn*, which is an uninterrupted period in which this replica owns the
-//! job.
+//! Runs a scheduled job during one turn.
 //!
 //! A turn is a loop: load the job's progress record, plan the next step, and carry out that step.
 

@@ -1,8 +1,7 @@
 //! The methods of the `SessionStore` trait of `actix-session`, for all versions of that crate.
 //!
-//! `actix-session` *renews* a session with a `delete` that a `save` follows. The store's [`Caller`] decides how
-//! the adapter tells such a renewal from a logout. A session is *missing* if this replica lacks it, although it
-//! may be valid on another replica.
+//! `actix-session` renews a session with a `delete` that a `save` follows. The store's [`Caller`] decides how the
+//! adapter tells such a renewal from a logout.
 
 use std::time::Duration;
 

@@ -1,12 +1,8 @@
 //! The calls that every web framework makes to its store: load, create and delete. An adapter for a framework
 //! converts only keys, states and errors.
 //!
-//! If one of this library's middlewares serves the current task, each call also reads and updates the
-//! [`Request`]. The request's *own* session is that of its cookie. A session is *missing* if this replica lacks
-//! it, although it may be valid on another replica.
-//!
-//! A *renewal* moves a session to a new key. All keys of a session form its *lineage*, which a logout ends as
-//! a whole.
+//! If one of this library's middlewares serves the current task, each call also reads and updates the [`Request`]. The
+//! request's *own* session is that of its cookie.
 
 use std::time::Duration;
 

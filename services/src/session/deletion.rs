@@ -1,9 +1,8 @@
 //! Tells logouts apart from renewals, for the plain middleware of `actix-session`.
 //!
-//! That middleware calls `delete` both for a logout and for a *renewal*, which moves a session to a new key. It
-//! does not tell the store which of the two it is doing. For a renewal, however, it calls `save` in the same
-//! poll in which `delete` returns. If anything else happens first, the deletion was a logout. The session's
-//! original key and all its renewed keys are then revoked.
+//! That middleware calls `delete` both for a logout and for a renewal. It does not tell the store which of the two it
+//! is doing. For a renewal, however, it calls `save` in the same poll in which `delete` returns. If anything else
+//! happens first, the deletion was a logout. The session's original key and all its renewed keys are then revoked.
 
 use std::sync::{Arc, Mutex};
 

@@ -1,8 +1,6 @@
 //! Ends single sessions, for a logout or a renewal.
 //!
-//! A session ends through a [`Revocation`], which also applies to the writes that arrive later. A *renewal*
-//! moves a session to a new key, and revokes only the old key. A logout revokes the session's *lineage*, which
-//! consists of all its keys, including those of concurrent renewals.
+//! A session ends through a [`Revocation`], which also applies to the writes that arrive later.
 
 use actix_memberlist::internal::Write;
 use actix_memberlist::{MissingReason, ShareError};

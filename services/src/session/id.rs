@@ -1,7 +1,6 @@
 //! The hashes by which replicas refer to a session. None of them grants access to the session.
 //!
-//! The client's cookie holds a secret *key*. A *renewal* moves the session to a new key, and all keys of one
-//! session form its *lineage*.
+//! The client's cookie holds a secret *key*.
 
 use std::fmt;
 

@@ -2,8 +2,7 @@
 //!
 //! A key has 64 alphanumeric characters in three parts:
 //!
-//! 1. The *lineage*, a random ID that starts with a format marker and stays the same when the session is
-//!    renewed.
+//! 1. The lineage's random ID, which starts with a format marker and stays the same when the session is renewed.
 //! 2. The creation time.
 //! 3. A secret.
 //!

@@ -56,6 +56,15 @@
 //! a logout nor `end_where` ends a concurrent renewal, as with Redis. In these cases, and with
 //! `ClusterSessionStore::middleware`, `end_where` also misses a login that is in progress.
 
+// The private modules use these terms:
+//
+// - A *renewal* (`renew` in `actix-session`, `cycle_id` in `tower-sessions`) moves a session to a new key, and revokes
+//   only the old key.
+// - A session's *lineage* consists of all its keys, including those of concurrent renewals. A logout revokes the whole
+//   lineage.
+// - A session is *missing* if this replica lacks it, although it may be valid on another replica.
+// - The *complete layer* is the axum layer that `ClusterSessionStore::layer` returns.
+
 // Each framework uses only a part of the core.
 #![cfg_attr(not(all(feature = "actix-session-0_12", feature = "axum")), allow(dead_code))]
 

@@ -4,8 +4,7 @@
 //! tell which request that task works for. It therefore records here which sessions the requests in flight have
 //! loaded, and what other tasks have recently done with those sessions.
 //!
-//! A *renewal* (`cycle_id` in `tower-sessions`) moves a session to a new key. All keys of one session form its
-//! *lineage*. A `key` here is the hash of the client's key.
+//! A `key` here is the hash of the client's key.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};

@@ -1,7 +1,7 @@
 //! Moves a session to a new key, as `renew` and `cycle_id` do.
 //!
-//! The framework first deletes the old key, which the store revokes. It then saves the state, which the store
-//! writes under a new key. The new key stays in the session's *lineage*, so that a concurrent logout ends it too.
+//! The framework first deletes the old key, which the store revokes. It then saves the state, which the store writes
+//! under a new key. The new key stays in the session's lineage, so that a concurrent logout ends it too.
 
 use std::time::Duration;
 

@@ -1,15 +1,12 @@
 //! The state of the current request, which this library's middlewares share with the store. The state is
 //! task-local, because the framework's middleware runs between the two and passes no request to the store.
 //!
-//! A framework deletes a session's key both for a *logout* and for a *renewal*, which moves the session to a
-//! new key. A [`Request`] collects the framework's calls, so that the store can decide:
+//! A framework deletes a session's key both for a logout and for a renewal. A [`Request`] collects the framework's
+//! calls, so that the store can decide:
 //!
 //! - what to do with a state that the framework saves under a new key (a [`Plan`]),
 //! - whether a deletion was a logout, and
 //! - whether the response may set or remove the cookie, which a concurrent request may have replaced.
-//!
-//! The *complete layer* is the axum layer that `ClusterSessionStore::layer` returns. A *rule* is the record of
-//! a call of `end_where` or `end_all`.
 
 use std::cell::RefCell;
 use std::sync::Arc;

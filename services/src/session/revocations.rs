@@ -1,8 +1,6 @@
 //! The revocations: the records of ended sessions, in a shared set. All times are microseconds since 1970.
 //!
-//! A *renewal* moves a session to a new key, and revokes only the old key. A logout revokes the session's
-//! *lineage*, which consists of all its keys. A revoked key whose lineage is not revoked has therefore been
-//! renewed.
+//! A revoked key whose lineage is not revoked has been renewed.
 
 use std::time::Duration;
 

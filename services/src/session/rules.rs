@@ -4,9 +4,9 @@
 //! ends the matching sessions that the call could not see. It is kept for `max_lifetime`, plus the store's TTL
 //! and an hour.
 //!
-//! The user must be able to log in again, so a later login is *exempt* from the rule. Each session therefore
-//! has a [`Stamp`], which records when its fields got their values, and which rules the replica knew when that
-//! request began. Renewals inherit the stamp. A *login* here is any write that makes a session match a rule.
+//! The user must be able to log in again, so a later login is exempt from the rule. Each session therefore has a
+//! [`Stamp`], which records when its fields got their values, and which rules the replica knew when that request began.
+//! Renewals inherit the stamp. A *login* here is any write that makes a session match a rule.
 
 use std::collections::BTreeMap;
 use std::sync::{RwLock, RwLockReadGuard};

@@ -1,8 +1,8 @@
 //! The background task of a store. It evicts old revocations before their budget is full, and makes the replica
 //! unready if a middleware has the wrong cookie key. All times are microseconds since 1970.
 //!
-//! A *revocation* records that a session has ended. Once it is evicted, a stale replica could bring the
-//! session back. The task therefore evicts in three steps:
+//! Once a revocation is evicted, a stale replica could bring the session back. The task therefore evicts in three
+//! steps:
 //!
 //! 1. It *catches up*: it fetches the sessions that this replica has missed from its peers.
 //! 2. It *sweeps*: it removes the entries of ended sessions. Unless a peer has done so, it also publishes an

@@ -1,8 +1,7 @@
-//! Replays messages to a newly discovered hub (a node's receiver for a topic). These messages were published
-//! after the hub opened, but before this node knew of it. The replay is called a *catch-up*.
+//! Replays messages to a newly discovered hub. These messages were published after the hub opened, but before this node
+//! knew of it. The replay is called a *catch-up*.
 //!
-//! This module also sends the *notices* that tell a hub the publisher's first and last sequence numbers, from which
-//! the hub detects lost messages.
+//! This module also sends the publisher's notices.
 
 use std::sync::Arc;
 use std::time::Duration;

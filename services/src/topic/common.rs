@@ -1,6 +1,4 @@
 //! The state that the publishers of all topics on a node share.
-//!
-//! Publishers send to *hubs*, each of which receives a topic's messages for all subscribers on its node.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering::Relaxed;

@@ -4,8 +4,7 @@
 //! A leaving node sends [`Finished`] to each peer that has got all of its messages. Any other departure may have
 //! lost messages. So may a partition, because a publisher on the other side may have left before it healed.
 //!
-//! The result is a set of local *hubs*. A hub receives the messages of one topic for all subscribers on its node. Hubs
-//! that open later have higher registration numbers.
+//! The result is a set of local hubs. Hubs that open later have higher registration numbers.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};

@@ -1,6 +1,4 @@
-//! A publisher's state for one hub. A hub receives the messages of a topic for all subscribers on its node.
-//!
-//! Besides messages, a hub gets *notices* with the first and last sequence numbers, from which it detects losses.
+//! A publisher's state for one hub.
 
 use std::collections::VecDeque;
 

@@ -12,7 +12,7 @@
 //! - *Idle*: it has got all events, and is in its group.
 //! - *Ready*: the backlog has events for it, and it is in its group.
 //! - *Taken*: a task has removed it from its group, and is sending events to it.
-//! - *Paused*: it has too many *pending* messages, which its actor has not handled yet.
+//! - *Paused*: it has too many pending messages.
 //!
 //! If a subscribing thread is blocked or has stopped, the node's thread takes over its work in small steps.
 

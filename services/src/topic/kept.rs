@@ -1,5 +1,5 @@
-//! Retained messages, which a hub replays to new local subscribers. A hub receives a topic's messages for all
-//! subscribers on its node. It retains the latest messages of each publisher that has sent it [`KeepsLast`].
+//! Retained messages, which a hub replays to new local subscribers. A hub retains the latest messages of each publisher
+//! that has sent it [`KeepsLast`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Merges the retained messages of several publishers into the order of their publication.
 //!
-//! Each publisher replays its messages to a new hub (a node's receiver for a topic) on its own. The hub holds the
-//! messages back, asks the publishers when they published them, and passes them on once all replays have arrived.
+//! Each publisher replays its messages to a new hub on its own. The hub holds the messages back, asks the publishers
+//! when they published them, and passes them on once all replays have arrived.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;

@@ -1,4 +1,5 @@
-//! Publish/subscribe topics. A message is sent once to each node with subscribers, where a hub fans it out.
+//! Publish/subscribe topics. A message is sent once to each node with subscribers, where the topic's *hub* receives it
+//! for all subscribers on that node.
 //!
 //! ```text
 //!  publish ──► one message per node ══ links ══► Hub ──► local subscribers
@@ -8,8 +9,8 @@
 //! messages. It asks how long a new hub has been open, and replays the messages from that period. Newer
 //! messages are sent after the replay.
 //!
-//! A publisher numbers the messages of each topic, so that a hub can detect gaps. It also sends the first and
-//! last sequence numbers when a hub is new, and after a link has dropped messages. This reveals losses at
+//! A publisher numbers the messages of each topic, so that a hub can detect gaps. It also sends a *notice* with the
+//! first and last sequence numbers when a hub is new, and after a link has dropped messages. This reveals losses at
 //! either end of the sequence.
 
 use std::marker::PhantomData;

@@ -1,7 +1,7 @@
 //! The hubs and publishers of one node.
 //!
-//! A *hub* receives the messages of a topic for all subscribers on its node. It opens with the first subscriber, and
-//! closes with the last. Each hub has a registry entry, through which the *publishers* on all nodes find it.
+//! A hub opens with the first subscriber, and closes with the last. Each hub has a registry entry, through which the
+//! publishers on all nodes find it.
 
 use std::any::{Any, TypeId};
 use std::collections::{BTreeMap, BTreeSet};

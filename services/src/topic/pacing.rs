@@ -2,8 +2,6 @@
 //!
 //! Publishers wait while many subscribers are behind and are catching up quickly. They wait neither for a few slow
 //! subscribers among many, nor for subscribers that make little progress.
-//!
-//! A subscriber is *overtaken* if the [`Backlog`] has already dropped the next event that the subscriber needs.
 
 use std::time::Duration;
 

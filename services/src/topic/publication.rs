@@ -1,5 +1,4 @@
-//! The wire format of published messages. A publisher sends them to hubs, each of which receives a topic's messages
-//! for all subscribers on its node.
+//! The wire format of the messages that a publisher sends to hubs.
 
 use actix::Message;
 use actix_memberlist::internal::{Embedded, Encoding, encode_payload};

@@ -1,8 +1,6 @@
-//! The sending side of a topic. The publisher numbers this node's messages and sends them to the topic's hubs. A *hub*
-//! receives the messages for all subscribers on its node.
+//! The sending side of a topic. The publisher numbers this node's messages and sends them to the topic's hubs.
 //!
-//! Besides messages, a hub gets *notices* with the first and last sequence numbers, from which it detects losses. A hub
-//! that this node discovers late must first [catch up](super::behind) on the messages that it has missed.
+//! A hub that this node discovers late must first [catch up](super::behind) on the messages that it has missed.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;

@@ -1,7 +1,6 @@
 //! The local publishers, and an index of all nodes' hubs that shows where the subscribers are.
 //!
-//! A hub receives the messages of a topic for all subscribers on its node. A topic is identified by its name and by
-//! the KIND of its messages, which names their type.
+//! A topic is identified by its name and by the KIND of its messages, which names their type.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};

@@ -1,8 +1,8 @@
 //! Detects gaps in the messages that a node receives from one publisher, and reassembles large messages.
 //!
 //! A publisher numbers its messages, so a jump in the numbers reveals a loss. Losses before the first and after the
-//! last received message cause no jump. They are revealed by a *notice*, in which the publisher reports the first and
-//! last numbers that it has sent. A higher *epoch* means that the publisher has restarted its numbers.
+//! last received message cause no jump. They are revealed by a notice. A higher *epoch* means that the publisher has
+//! restarted its numbers.
 
 use super::publication::{MAX_PUBLISHED, Position};
 

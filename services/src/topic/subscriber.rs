@@ -2,7 +2,7 @@
 //!
 //! A message is *pending* from when it enters an actor's mailbox until the actor drops it. A subscriber with too many
 //! pending messages is paused, and resumes when it has dropped enough of them. The subscribers of a topic on one node
-//! belong to one *hub*, which receives the messages for all of them.
+//! belong to one hub.
 
 use std::fmt;
 use std::ops::Deref;

@@ -1,8 +1,7 @@
 //! The background work for all topics of a node. It runs on the node's thread, and yields after each *slice* of a
 //! limited number of topics. The work consists of these parts:
 //!
-//! - Send notices and replays to hubs that have missed messages. A hub receives a topic's messages for all subscribers
-//!   on its node, and a notice tells it the last sequence number.
+//! - Send notices and replays to hubs that have missed messages.
 //! - Notify the local subscribers when a peer's departure may have lost messages.
 //! - Free old messages and unused topics.
 //! - When this node leaves, confirm to its peers that they have got all messages.

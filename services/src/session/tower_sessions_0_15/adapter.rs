@@ -1,18 +1,16 @@
 //! Infers from the calls of `tower-sessions` what the application has done with its session.
 //!
-//! The framework passes neither a request nor a reason to its store. For example, it calls `delete` both for
-//! `flush`, a logout, and for `cycle_id`, a *renewal* that moves the session to a new ID. The adapter relies on
-//! three things instead:
+//! The framework passes neither a request nor a reason to its store. For example, it calls `delete` both for `flush`, a
+//! logout, and for `cycle_id`, a renewal. The adapter relies on three things instead:
 //!
-//! - The *complete layer*, from `ClusterSessionStore::layer`, gives the framework a clone of the store of its
-//!   own. Each call of that clone therefore concerns a cookie.
+//! - The complete layer gives the framework a clone of the store of its own. Each call of that clone therefore concerns
+//!   a cookie.
 //! - `cycle_id` deletes the record's ID, whereas `flush` deletes the cookie's ID. The adapter makes the two
 //!   differ: a loaded record gets an [`alias`] or a [`stand_in`] of the cookie's ID.
 //! - A record that is loaded outside the request's task carries a [`Note`] about that load.
 //!
-//! A session is *missing* if this replica lacks it, although it may be valid on another replica. The
-//! application then gets an empty record. If it saves a state in that record, the state needs a new ID, which
-//! `save` cannot return. The adapter leaves a [`Substitution`], with which the layer corrects the cookie.
+//! If a session is missing, the application gets an empty record. If it saves a state in that record, the state needs a
+//! new ID, which `save` cannot return. The adapter leaves a [`Substitution`], with which the layer corrects the cookie.
 
 use std::time::Duration;
 

@@ -39,8 +39,8 @@ use crate::session::store::ClusterSessionStore;
 pub struct ClusterSessionLayer {
     store: ClusterSessionStore,
     cookie_name: Arc<str>,
-    /// Shows whether this layer is part of the *complete layer*, which `ClusterSessionStore::layer` returns. The
-    /// framework's clone of the store holds the strong reference, and `CompleteSessionLayer::map` can discard it.
+    /// Shows whether this layer is part of the complete layer. The framework's clone of the store holds the strong
+    /// reference, and `CompleteSessionLayer::map` can discard it.
     presence: Weak<()>,
 }
 
