@@ -65,7 +65,7 @@ impl Fault {
             Self::ClockAhead => machine.clock.step_forwards(secs(7200)),
             Self::ClockBehind => machine.clock.step_backwards(secs(7200)),
             Self::BlockedTcp => {
-                platform.network.set_outward(host, Some(Link { segment_loss: 1.0, ..Link::default() }))
+                platform.network.set_outward(host, Some(Link { segment_loss: 1.0, ..Link::default() }));
             }
             Self::LostMachine => platform.lose(pod).await,
         }
