@@ -41,7 +41,7 @@ impl Display for View {
     }
 }
 
-/// Formats as `no response, and 2 of 3 indirect probes also failed`.
+/// Formats as `no answer, and 2 of 3 indirect probes also failed`.
 impl Display for Evidence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
@@ -76,7 +76,7 @@ impl Display for Evidence {
     }
 }
 
-/// Describes the outcome of the indirect probes that were requested from `helpers` members. `nacks` of them responded
+/// Describes the outcome of the indirect probes that were requested from `helpers` members. `nacks` of them reported
 /// that the target did not respond to their ping either.
 fn indirect_probes(helpers: u8, nacks: u8) -> String {
     match (helpers, nacks) {

@@ -104,7 +104,7 @@ impl Serialize for View {
     }
 }
 
-/// Serializes as `{"kind":"no_response","direct":true,"helpers":3,"nacks":2,"healthy":true,"text":".."}`.
+/// Serializes as `{"kind":"no_answer","direct":true,"helpers":3,"nacks":2,"healthy":true,"text":".."}`.
 ///
 /// The kind `unreachable` has the extra fields `at`, `here` and `port`. All other kinds have only `kind` and
 /// `text`.

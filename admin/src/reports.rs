@@ -402,10 +402,9 @@ async fn ask_in_groups(admin: &AdminState, peers: &[NodeId]) -> Reports {
 async fn ask_through_collector(admin: &AdminState, group: &[NodeId]) -> Reports {
     let request = AskReports { of: group.iter().map(|id| id.name().to_owned()).collect() };
     let view = admin.node.view();
-    let collector_ids =
-        group.iter().filter(|id| !view.is_unreachable(id.name())).take(MAX_COLLECTOR_ATTEMPTS);
+    let candidates = group.iter().filter(|id| !view.is_unreachable(id.name())).take(MAX_COLLECTOR_ATTEMPTS);
 
-    for collector_id in collector_ids {
+    for collector_id in candidates {
         let Some(collector) = admin.node.peer(collector_id) else { continue };
         let Ok(json) = collector.ask(&request, INDIRECT_TIMEOUT).await else { continue };
         let Ok(collected) = serde_json::from_str(&json) else { continue };

@@ -60,7 +60,7 @@ pub enum Evidence {
 }
 
 impl Evidence {
-    /// Returns the name of this kind of evidence as used in JSON and metrics, such as `no_response` or
+    /// Returns the name of this kind of evidence as used in JSON and metrics, such as `no_answer` or
     /// `refused`.
     pub fn kind(self) -> &'static str {
         match self {

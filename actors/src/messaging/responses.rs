@@ -1,6 +1,6 @@
 //! Carries the response to a peer's request from the handler back to the peer.
 //!
-//! The handler's result is encoded as a [`HandlerResult`], and an [`PeerResponder`] passes it to the [`ResponseSink`]
+//! The handler's result is encoded as a [`HandlerResult`], and a [`PeerResponder`] passes it to the [`ResponseSink`]
 //! of the request's link. On the requesting node, [`decode`] turns it into the caller's result.
 
 use std::pin::Pin;
@@ -160,7 +160,7 @@ pub(crate) trait ResponseSink: Send + Sync {
     /// Queues a response that is useless after `deadline`. Returns a ticket if the response must wait for capacity.
     fn respond(&self, request_id: u64, result: HandlerResult, deadline: Option<Instant>) -> Option<u64>;
 
-    /// Returns the state of the response for which [`response`](Self::response) has returned this ticket.
+    /// Returns the state of the response for which [`respond`](Self::respond) has returned this ticket.
     fn state(&self, _ticket: u64) -> ResponseState {
         ResponseState::Ended
     }

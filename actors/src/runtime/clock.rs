@@ -12,7 +12,7 @@ pub fn now() -> Instant {
 }
 
 /// Returns whether a test has paused the clock of the current runtime, which tokio does not report. Prefer
-/// [`is_clock_paused`](crate::internal::is_clock_paused), which usually knows the response.
+/// [`is_clock_paused`](crate::internal::is_clock_paused), which usually knows that already.
 pub(crate) fn is_paused() -> bool {
     // Enough for a clock with steps of 10 ms. The limit is for simulators that also stop the system's clock.
     const MAX_READINGS: usize = 1 << 22;

@@ -106,7 +106,7 @@ impl<M> NameTarget<M> {
     }
 }
 
-/// Queues a message, as a request if the sender waits for a `responder`. If the queue is full, further messages wait,
+/// Queues a message, as a request if there is a `responder`. If the queue is full, further messages wait,
 /// as they would for a slow actor.
 async fn queue<M: PeerMessage<Result: Send>>(
     service: &Service<M>,

@@ -151,8 +151,8 @@ impl Fenced {
     /// ```
     /// # use actix_memberlist_services::{MemoryLeaseStore, Schedule, Services, FencingToken};
     /// # async fn bill(_: std::time::SystemTime, _: FencingToken) -> std::io::Result<()> { Ok(()) }
-    /// # async fn example(services: Services, lease_store: MemoryLeaseStore) -> Result<(), Box<dyn std::error::Error>>
-    /// { services
+    /// # async fn example(services: Services, lease_store: MemoryLeaseStore) -> Result<(), Box<dyn std::error::Error>> {
+    /// services
     ///     .fenced(lease_store)
     ///     .schedule("billing", Schedule::cron("@daily")?)
     ///     .start(async |run, token| bill(run.scheduled_for(), token).await)
@@ -338,10 +338,10 @@ impl ScheduleBuilder<Services> {
     ///
     /// ```
     /// # use actix_memberlist_services::prelude::*;
-    /// # async fn example(services: Services, lease_store: MemoryLeaseStore) -> Result<(), Box<dyn std::error::Error>>
-    /// { let job = async |_run, token: FencingToken| println!("billing with the token {token:?}"); let billing =
-    /// services.schedule("billing", Schedule::cron("@daily")?); billing.start_fenced_on_thread(|services|
-    /// services.fenced(lease_store), job).await?.detach();
+    /// # async fn example(services: Services, lease_store: MemoryLeaseStore) -> Result<(), Box<dyn std::error::Error>> {
+    /// let job = async |_run, token: FencingToken| println!("billing with the token {token:?}");
+    /// let billing = services.schedule("billing", Schedule::cron("@daily")?);
+    /// billing.start_fenced_on_thread(|services| services.fenced(lease_store), job).await?.detach();
     /// # Ok(())
     /// # }
     /// ```

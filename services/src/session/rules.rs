@@ -26,8 +26,8 @@ use super::record::Record;
 use super::stamp::{AFTER_0_1_5, RuleVersion, Stamp};
 use super::state::{State, field_of, pointer_to, unpack};
 
-/// The field and the value of a rule that matches every session. No value has this hash, so version 0.1.5 replicates and
-/// saves such a rule, but ends nothing.
+/// The field and the value of a rule that matches every session. No value has this hash, so version 0.1.5 replicates
+/// and saves such a rule, but ends nothing.
 pub(super) const ANY_FIELD: &str = "";
 pub(super) const ANY_VALUE: Hash = [0; 16];
 

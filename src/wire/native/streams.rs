@@ -4,8 +4,8 @@
 //! Each private `Wire..` type defines the layout of one public type, where its fields are documented. The
 //! order of fields and variants is part of the wire format.
 //!
-//! In the names of functions, an *order* is a key rotation command, and a *standing* is the status that responds to
-//! it. A *response* is the start of a push/pull message: either a header or a refusal.
+//! In the names of functions, an *order* is a key rotation command, and a *standing* is the status in response to it. A
+//! *reply* is the start of a push/pull message: either a header or a refusal.
 
 use bincode::{BorrowDecode, Encode};
 use zeroize::Zeroizing;

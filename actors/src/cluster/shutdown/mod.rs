@@ -233,7 +233,7 @@ impl GracefulShutdown {
         begin(&self.cluster);
     }
 
-    /// Returns whether the shutdown has begun. From then on, respond to HTTP requests with `Connection: close`, so that
+    /// Returns whether the shutdown has begun. From then on, add `Connection: close` to HTTP responses, so that
     /// clients move their keep-alive connections to other replicas before the server stops.
     pub fn has_begun(&self) -> bool {
         has_begun(&self.cluster)

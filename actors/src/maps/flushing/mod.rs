@@ -6,7 +6,7 @@
 //! - No holder is worth waiting for any longer ([`Holder::is_settled`]).
 //! - The file, if there is one, has the writes, or its last save has failed and no retry is running.
 //!
-//! The report then lists each holder under its [`Outcome`]. The flush has succeeded if no holder is missing, the file
+//! The report then lists each holder under its [`Outcome`]. The flush has succeeded if no holder is missing, any file
 //! has the writes, and this node's copy is synced; see [`FlushReport::is_complete`]. A flush can therefore succeed
 //! although no holder is reachable.
 

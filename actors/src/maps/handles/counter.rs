@@ -79,8 +79,8 @@ impl SharedCounter {
     /// Resets the counter to zero on every node that has it open. To count by period, prefer a new counter for each
     /// period, such as `visits/2027-01`, because a reset is not exact.
     ///
-    /// Several nodes may reset the counter concurrently. If a node adds to the counter before it receives the reset, all of that node's earlier additions
-    /// survive the reset.
+    /// Several nodes may reset the counter concurrently. If a node adds to the counter before it receives the reset,
+    /// all of that node's earlier additions survive the reset.
     ///
     /// # Errors
     /// Returns the same errors as [`SharedMap::remove`].

@@ -184,7 +184,8 @@ impl LocalCopy {
         self.local_map.has_larger_holder.load(Relaxed) && self.cutoffs().protected > 0
     }
 
-    /// Asks a holder that may have more entries for the latest writes to `keys`. Returns `None` if no such holder responds.
+    /// Asks a holder that may have more entries for the latest writes to `keys`. Returns `None` if no such holder
+    /// responds.
     pub async fn look_up(&self, keys: Vec<Vec<u8>>) -> Option<Vec<Write>> {
         self.local_map.look_up(keys).await
     }

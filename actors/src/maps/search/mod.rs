@@ -99,7 +99,7 @@ pub(super) struct Search {
     finished_searches: Cell<u32>,
     /// The time at which this node, while opening the map, began to wait for entries from peers.
     waiting_since: Cell<Option<Instant>>,
-    /// The members that have not yet responded whether they have the map open. A member that runs version
+    /// The members that have not yet reported whether they have the map open. A member that runs version
     /// 0.1.2 is queried repeatedly until the `Instant` in its entry.
     unasked: RefCell<SortedMap<NodeId, Instant>>,
     /// Greets the `unasked` members, once this node's copy is synced.

@@ -68,7 +68,7 @@ impl Search {
         }
     }
 
-    /// Returns the live members that are holders, or have not yet responded whether they are.
+    /// Returns the live members that are holders, or have not yet reported whether they are.
     fn possible_holders(&self) -> Vec<NodeId> {
         let holders = self.map.holders.borrow();
         let unasked = self.unasked.borrow();

@@ -22,7 +22,7 @@ use crate::context::queued_broadcast::QueuedBroadcast;
 use crate::metrics::increment;
 use crate::runtime::now;
 
-/// The sequence number of a relay message that responds to this node's own request for a missing broadcast.
+/// The sequence number of a relay message that is sent in response to this node's own request for a missing broadcast.
 const REQUESTED_SEQ: u32 = 0;
 
 impl BroadcastQueue {

@@ -16,7 +16,7 @@ use crate::runtime::{LogLine, Subject, log, logs};
 pub(super) const CONFIRMATIONS: u8 = 3;
 
 impl FailureDetector {
-    /// Handles a probe that the member `id` responded to only on a new connection. Either UDP has failed, or the
+    /// Handles a probe to which the member `id` responded only on a new connection. Either UDP has failed, or the
     /// packet stream that replaces UDP has stalled.
     pub(super) fn on_answer_only_over_stream(&self, id: &NodeId) {
         if let Some(member) = self.member_on_stream(id) {

@@ -134,7 +134,7 @@ impl<M: Message> Drop for Batch<M> {
 
 /// Ends a call when it is dropped, so that a panic or a stopping runtime ends the call too.
 pub struct CallResponder<'a, R: 'static> {
-    /// `None` once the call has ended, or [`into_owned`](Self::into_owned) has moved it to another response.
+    /// `None` once the call has ended, or [`into_owned`](Self::into_owned) has moved it to another responder.
     window: Option<Cow<'a, Arc<dyn CallResults<R>>>>,
     id: CallId,
 }
@@ -148,7 +148,7 @@ impl<R> CallResponder<'_, R> {
         }
     }
 
-    /// Returns a response that can outlive its batch.
+    /// Returns a responder that can outlive its batch.
     pub fn into_owned(mut self) -> CallResponder<'static, R> {
         let window = self.window.take().map(|window| Cow::Owned(window.into_owned()));
         CallResponder { window, id: self.id }

@@ -253,10 +253,10 @@ struct ArbiterTask<E> {
 }
 
 impl<E: LinkEnd> ArbiterTask<E> {
-    /// Polls the connection, and records the new state. Returns `Ready` when the migration is over.
+    /// Polls the connection, and records the new state. Returns `Ready` when the connection has returned.
     ///
-    /// The first poll accepts the offer. The migration ends when the connection has a result, or when this thread has
-    /// a backlog. The node's task is woken when the migration begins or ends.
+    /// The first poll accepts the offer. The connection returns when it has a result, or when this thread has
+    /// a backlog. The node's task is woken in both cases, and when the offer is accepted.
     fn poll(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut migration = lock(&self.migration);
         let Migration { connection: Some(connection), location, offer_id } = &mut *migration else {

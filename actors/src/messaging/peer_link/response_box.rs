@@ -49,7 +49,7 @@ const DEPTH_FACTOR: usize = 4;
 /// The number of low bits that hold the lane in a packed request ID.
 const LANE_BITS: u32 = 2;
 
-/// Combines the lane and the sequence number of a request into the one number that an [`PeerResponder`] holds.
+/// Combines the lane and the sequence number of a request into the one number that a [`PeerResponder`] holds.
 #[inline]
 pub(super) fn pack_request_id(lane: Lane, number: u64) -> u64 {
     (number << LANE_BITS) | u64::from(lane.byte())

@@ -135,7 +135,7 @@ impl Shares {
     /// Selects the tallies of `handler` and of its KIND.
     #[inline]
     fn select(&mut self, handler: HandlerName<'static>) {
-        // Comparing addresses is faster than comparing strings, and nearly always gives the response.
+        // Comparing addresses is faster than comparing strings, and nearly always settles the comparison.
         let (number, kind) = self.by_handler.selected_key;
         let is_selected = number == handler.number && std::ptr::eq(kind, handler.kind);
         if !is_selected {

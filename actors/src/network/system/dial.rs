@@ -14,7 +14,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 
-/// Connects to `to`. Fails with [`io::ErrorKind::HostUnreachable`] if an ICMP error responds to the attempt.
+/// Connects to `to`. Fails with [`io::ErrorKind::HostUnreachable`] if the attempt gets an ICMP error.
 pub(super) async fn connect(to: SocketAddr) -> io::Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(to), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_nonblocking(true)?;

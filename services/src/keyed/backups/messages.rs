@@ -24,7 +24,8 @@ use crate::placement::hashing::Slot;
 pub(crate) struct Backup {
     pub(super) formats: Formats,
     pub(super) updates: Vec<(Slot, Update)>,
-    /// Whether the sender is not the owner, but a leaving store that passes its copies on. Only [`DatedBackup`] sends this.
+    /// Whether the sender is not the owner, but a leaving store that passes its copies on. Only [`DatedBackup`] sends
+    /// this.
     #[serde(skip)]
     pub(super) is_deposit: bool,
 }

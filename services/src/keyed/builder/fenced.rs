@@ -100,8 +100,8 @@ impl Fenced {
     ///     balance: u64,
     /// }
     ///
-    /// # async fn example(services: Services, lease_store: MemoryLeaseStore) -> Result<(), Box<dyn std::error::Error>>
-    /// { let accounts = services
+    /// # async fn example(services: Services, lease_store: MemoryLeaseStore) -> Result<(), Box<dyn std::error::Error>> {
+    /// let accounts = services
     ///     .fenced(lease_store)
     ///     .keyed("account", async |key, token| {
     ///         let balance = raise_token_and_load(&key, token.into()).await?;

@@ -1,38 +1,40 @@
 //! The state machine of a host that hands off all its slots, because its node leaves or stops hosting.
 //!
 //! ```text
-//!                                       nothing remains             the linger is over, and the
-//!  request ─► HandingOff ─────────────────────────────► Lingering ─────────────────────────────► finished
-//!              │   │  ▲                                     │       lease store awaits nothing      ▲
-//!              │   │  └────────── more states arrive ───────┘                                       │
-//!              │   └── `finish` deadline: whatever remains is dropped, and counted as lost ─────────┘
-//!              └── `cancel` deadline: the node is still a member, so the host takes slots again
+//!                         nothing remains             the linger is over, and the
+//!  request ─► HandingOff ─────────────────► Lingering ───────────────────────────► finished ────────► no leave
+//!               │  ▲                          │  │     lease store awaits nothing     ▲      `cancel`
+//!               │  └─── more states arrive ───┘  │                                    │
+//!               └────────────────────────────────┴─ `finish`: the rest is dropped ────┘
 //! ```
 //!
-//! A finished leave lets the node's leave continue, and stays in force until the node has left or `cancel` has come.
-//! [`Deadlines`] lists the times. A host that only stops hosting has none of them, and is never cancelled.
+//! [`Deadlines`] has the times. A finished leave lets the node's leave continue. If the node is still a member at the
+//! `cancel` deadline, or joins again, the host takes slots again. A host that only stops hosting has no [`Deadlines`],
+//! and never takes slots again.
 //!
-//! A *successor* is another host with an offer. If there is none by the `find_successor` deadline, the saved states are
-//! dropped and counted as lost.
+//! A *successor* is another host with an offer. The wait for one ends at the `find_successor` deadline, after
+//! [`SUCCESSOR_TIMEOUT`] if there is no deadline, or earlier if [none is expected](super::last_host). The saved states
+//! are then dropped. Every dropped state is counted as lost.
 //!
 //! # When the actors stop
 //!
-//! - In best-effort placement, the actors are asked to stop when the peers know that the offer is withdrawn.
-//! - In fenced placement, they are asked to stop when the lease store no longer lists this host. They are *suspended*,
-//!   which stops them without giving up their slots, if the host waits for a successor or is still listed at the
-//!   `suspend` deadline.
+//! - In best-effort placement, which has no fencing, the actors are asked to stop when a peer requests their slots, and
+//!   at the latest after [`ANNOUNCEMENT_TIME`].
+//! - In fenced placement, they are asked to stop when the lease store no longer lists this host. While the host waits
+//!   for a successor, and in any case at the `suspend` deadline, they are *suspended*: they are asked to stop, but the
+//!   host keeps their slots.
 //!
 //! # A busy key
 //!
-//! An actor that is asked to stop first finishes its requests. Its slot [moves without it](super::busy_keys), and the
-//! new owner starts no actor for its key until this one has ended. The time runs out at the `stop_actors` deadline, or
-//! earlier if the actor's own stop timeout ends. In fenced placement, it also runs out shortly before the end of the
-//! lease that the host had when the stop began: a twentieth of the lease is reserved for the handoff.
+//! An actor that is asked to stop first finishes its requests. Its slot usually [moves without it](super::busy_keys),
+//! and the new owner starts no actor for its key until this one has ended. The time runs out at the `stop_actors`
+//! deadline, or earlier if the actor's own stop timeout ends. In fenced placement, it also runs out a twentieth of the
+//! lease before the end of the lease that the host had when the stop began.
 //!
 //! In both placement modes, the actor is then dropped, and the outcome of its unfinished requests is unknown. With
-//! `hand_over`, its state is lost, and counted as `slow_actor`. With `keep_state`, a successor starts the next actor from
-//! the last saved state. If an actor cannot be dropped because its worker thread is blocked, its state is written off in
-//! the same way at the `finish` deadline.
+//! `hand_over`, its state is lost, and counted as `slow_actor`. With `keep_state`, a successor starts the next actor
+//! from the last saved state, and later changes are counted as `unsaved`. If the actor's worker thread is blocked, that
+//! loss is counted at the `finish` deadline, and the actor is dropped when the thread continues.
 //!
 //! If the new owner cannot learn that the actor has ended, it waits until this node is gone from its view in
 //! best-effort placement, and until this host's lease has expired in fenced placement.
@@ -63,7 +65,7 @@ const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
 /// The deadlines of a node's leave, in chronological order.
 #[derive(Clone, Copy)]
 struct Deadlines {
-    /// In fenced placement, a host that is still listed in the lease store suspends its actors.
+    /// A fenced host suspends its actors, even if the lease store still lists it.
     suspend: Instant,
     /// All actors must have stopped.
     stop_actors: Instant,
@@ -186,9 +188,9 @@ impl Leaving {
     /// Returns what the deadlines require now. The actions that drop states are repeated, because more may arrive.
     pub(crate) fn due_actions(&mut self, situation: &Situation, now: Instant) -> Vec<LeaveAction> {
         let mut actions = Vec::new();
-        let stays_listed =
+        let must_suspend =
             self.awaits_successor(situation, now) || self.has_passed(|deadlines| deadlines.suspend, now);
-        if situation.is_fenced && stays_listed && !self.is_suspended {
+        if situation.is_fenced && must_suspend && !self.is_suspended {
             self.is_suspended = true;
             actions.push(LeaveAction::SuspendActors);
         }

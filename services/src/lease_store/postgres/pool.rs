@@ -167,7 +167,7 @@ impl Pool {
         response.map_err(|_| format!("the server did not respond within {RESPONSE_TIMEOUT:?}"))
     }
 
-    /// Waits for a free connection, in order of arrival. Returns its socket too, if that is still open.
+    /// Waits until a connection is free, in order of arrival. Also returns it if it is still open.
     async fn take(&self) -> (TakenConnection<'_>, Option<Connection>) {
         let _first_in_line = self.queue.lock().await;
         loop {

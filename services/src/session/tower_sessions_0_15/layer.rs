@@ -19,8 +19,8 @@ use crate::session::store::ClusterSessionStore;
 /// A layer to put around the `SessionManagerLayer` of `tower-sessions`, or around the `AuthManagerLayer` of
 /// `axum-login`. In an axum router, add it after that layer. It adds the following:
 ///
-/// - While the replica is unsynced, or after it has left, a request that uses its session fails immediately, with status 503
-///   and `Retry-After`.
+/// - While the replica is unsynced, or after it has left, a request that uses its session fails immediately, with
+///   status 503 and `Retry-After`.
 /// - A request that was in flight during `cycle_id` or a logout neither sets the old cookie again nor removes the new
 ///   cookie.
 /// - A replica that has not received a session yet does not remove its cookie.
@@ -29,8 +29,8 @@ use crate::session::store::ClusterSessionStore;
 /// Use this layer with a tower server other than axum. With axum, use `ClusterSessionStore::layer`, which
 /// includes it, and avoids these limits:
 ///
-/// - The first load in the request's task counts as the load of the request's cookie. Read the session before you spawn a
-///   task or load another session.
+/// - The first load in the request's task counts as the load of the request's cookie. Read the session before you spawn
+///   a task or load another session.
 /// - That load returns an empty record, and not `None`, if the session may be valid on another replica.
 /// - A request that is aborted or fails after `cycle_id` counts as a logout, which also ends concurrent renewals.
 /// - A logout with an ID that has just been replaced leaves the browser's new cookie in place.
