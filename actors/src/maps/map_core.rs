@@ -1,4 +1,4 @@
-//! What all parts of a map's replication share: the local map, the record of its holders, and the running of tasks.
+//! The state that all parts of a map's replication share: the local map, the record of its holders, and its tasks.
 
 use std::cell::{RefCell, RefMut};
 use std::rc::Rc;

@@ -43,7 +43,7 @@ struct FlushTarget {
     revision: u64,
 }
 
-/// What a flush reports about one holder.
+/// The result of a flush for one holder.
 #[derive(Debug, PartialEq, Eq)]
 enum Outcome {
     Confirmed,

@@ -1,5 +1,5 @@
 //! Sends this node's writes directly to each holder. Each holder has its own position in the write log, so a slow
-//! holder does not delay the others.
+//! holder does not delay other holders.
 //!
 //! A holder gets a gap if it has refused writes, or if writes have left the log before they were sent. A [`Confirm`]
 //! request then asks the holder to fetch what it lacks. So does a [`HandOver`] request for a legacy holder.

@@ -97,7 +97,7 @@ impl Deadlines {
     }
 }
 
-/// What the host observes about itself and its peers.
+/// The host's observations about itself and its peers.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Situation {
     pub(crate) is_member: bool,
@@ -114,7 +114,7 @@ pub(crate) struct Situation {
     pub(crate) is_release_awaited: bool,
 }
 
-/// What the host still has to hand off.
+/// The things that the host still has to hand off.
 #[derive(Clone, Copy)]
 pub(crate) enum Remainder {
     /// Slots, actors, or states of `hand_over`.
@@ -261,7 +261,7 @@ impl Leaving {
     }
 }
 
-/// What the leave means for the host's other work.
+/// The effects of the leave on the host's other work.
 impl Leaving {
     /// Returns the time by which the actors must have stopped if a leave begins now.
     pub(crate) fn stop_deadline(timeout: Duration, now: Instant) -> Instant {

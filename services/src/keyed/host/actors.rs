@@ -327,7 +327,7 @@ impl Host {
         if is_drained {
             self.slots.state_mut(slot).reset_age(clock::now());
             self.handoffs.notify_waiting_hosts();
-            self.advance_soon();
+            self.timer.advance_soon();
         }
     }
 }

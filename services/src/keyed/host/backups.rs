@@ -132,7 +132,7 @@ impl Host {
             self.slots.reopen(slot);
         }
         self.apply_slot_actions(ctx);
-        self.advance_soon();
+        self.timer.advance_soon();
     }
 
     fn handle_confirmation(&mut self, confirmation: &Confirmation) {
@@ -141,7 +141,7 @@ impl Host {
 
         // A leave waits for the backups, and so do the receipts for the states that a previous owner has sent late.
         if self.leaving.is_some() || self.busy_keys.awaited.awaits_backup() {
-            self.advance_soon();
+            self.timer.advance_soon();
         }
     }
 
@@ -169,7 +169,7 @@ impl Host {
         if has_failed && !self.hosts.competitors(&self.slots.local_host.node()).is_empty() {
             self.withdraw_offer();
         }
-        self.advance_soon();
+        self.timer.advance_soon();
     }
 
     /// Returns whether the sample of the peers' states is still pending, or was mostly unreadable.

@@ -53,7 +53,7 @@ impl Host {
             self.has_synced_registry() && (startup_delay_end <= now || view.alive_count() == 1);
         self.slots.open_ready(knows_all_owners, now);
         if now < startup_delay_end {
-            self.advance_at(startup_delay_end);
+            self.timer.advance_at(startup_delay_end);
         }
     }
 
@@ -108,7 +108,7 @@ impl Host {
         if now < withdrawal_known_at && has_other_hosts {
             offers.push(Offer { host: self.slots.local_host.clone(), lease: NO_LEASE });
             offers.sort();
-            self.advance_at(withdrawal_known_at);
+            self.timer.advance_at(withdrawal_known_at);
         }
         offers
     }

@@ -43,7 +43,7 @@ impl Host {
         let has_lease = by_lease.lease.end.is_some();
         let lease_duration = by_lease.lease.length;
         let next_check = by_lease.next_check(now);
-        self.advance_at(next_check);
+        self.timer.advance_at(next_check);
 
         if has_lease && has_joined {
             self.offer_if_allowed(lease_duration);

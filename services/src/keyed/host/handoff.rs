@@ -50,7 +50,7 @@ impl Host {
                 host.handle_release_response(response);
                 host.apply_slot_actions(ctx);
                 host.publish_stats();
-                host.advance_soon();
+                host.timer.advance_soon();
             }));
         }
     }
@@ -186,7 +186,7 @@ impl Handler<HostUpdate> for Host {
 
         self.handoffs.ask_again(&from);
         self.busy_keys.awaited.ask_again(&from);
-        self.advance_soon();
+        self.timer.advance_soon();
     }
 }
 

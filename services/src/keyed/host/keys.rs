@@ -64,7 +64,7 @@ impl Host {
         let has_actor = entry.activation.is_some();
         let key = self.keys.intern(slot, key);
         let next_sweep = self.keys.schedule_sweep(slot, &key, begin_by);
-        self.advance_at(next_sweep);
+        self.timer.advance_at(next_sweep);
         if !has_actor {
             self.start_if_wanted(slot, &key, ctx);
         }
@@ -86,7 +86,7 @@ impl Host {
         };
 
         if let Some(next_sweep) = self.keys.sweep(why_closed, now) {
-            self.advance_at(next_sweep);
+            self.timer.advance_at(next_sweep);
         }
     }
 
@@ -116,7 +116,7 @@ impl Host {
             // are then told to ask again.
             ctx.run_later(DRAIN_TIME, |host, _| {
                 host.handoffs.notify_waiting_hosts();
-                host.advance_soon();
+                host.timer.advance_soon();
             });
         }
     }

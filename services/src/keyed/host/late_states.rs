@@ -57,7 +57,7 @@ impl Host {
 
         self.handoffs.notify(self.slots.owner(slot).cloned());
         self.handoffs.notify_waiting_hosts();
-        self.advance_soon();
+        self.timer.advance_soon();
     }
 
     /// Asks the new owners to collect the changes of the stragglers.
@@ -66,7 +66,7 @@ impl Host {
         let owners: Vec<_> = changed_slots.filter_map(|slot| self.slots.owner(slot).cloned()).collect();
         if !owners.is_empty() {
             self.handoffs.notify(owners);
-            self.advance_soon();
+            self.timer.advance_soon();
         }
     }
 
@@ -127,7 +127,7 @@ impl Handler<Collect> for Host {
             response.push(collected);
         }
 
-        self.advance_soon();
+        self.timer.advance_soon();
         MessageResult(response)
     }
 }
@@ -193,7 +193,7 @@ impl Host {
                 Collected::Busy | Collected::Changed(_) => {}
             }
         }
-        self.advance_soon();
+        self.timer.advance_soon();
     }
 
     /// Stores a straggler's change: in the store with `keep_state`, and in the key's slot with `hand_over`.

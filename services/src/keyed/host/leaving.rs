@@ -99,7 +99,7 @@ impl Host {
         let is_finished = leaving.advance(&situation, remainder, now);
         self.leave_waiters.describe(node, &self.settings, leaving.awaits_successor(&situation, now));
         if let Some(next_deadline) = leaving.next_deadline(&situation, now) {
-            self.advance_at(next_deadline);
+            self.timer.advance_at(next_deadline);
         }
 
         self.leaving = Some(leaving);
@@ -145,7 +145,7 @@ impl Host {
             ctx.spawn(fut::wrap_future(request).map(|response, host: &mut Self, _| {
                 if let Some(Backups { evacuation: Some(evacuation), .. }) = &mut host.backups {
                     evacuation.receive(response, clock::now());
-                    host.advance_soon();
+                    host.timer.advance_soon();
                 }
             }));
         }

@@ -341,7 +341,7 @@ impl Host {
         self.advance_leave(&node, is_member, now, ctx);
 
         self.publish_stats();
-        self.advance_at(now + TICK_INTERVAL);
+        self.timer.advance_at(now + TICK_INTERVAL);
     }
 
     #[inline]

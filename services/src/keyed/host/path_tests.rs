@@ -85,7 +85,7 @@ impl Host {
         let Some(peer) = node.peer(&id) else { return self.paths.record(&id, false, clock::now()) };
         ctx.spawn(test_path(peer).into_actor(self).map(move |has_passed, host, _| {
             host.paths.record(&id, has_passed, clock::now());
-            host.advance_soon();
+            host.timer.advance_soon();
         }));
     }
 

@@ -113,7 +113,7 @@ impl Host {
     fn handle_claim_response(&mut self, response: ClaimResponse) {
         let Some(Backups { server, takeovers, .. }) = &mut self.backups else { return };
         takeovers.receive(&server.store, response, &mut self.reporter.borrow_mut());
-        self.advance_soon();
+        self.timer.advance_soon();
     }
 
     /// Moves the states of a slot from the store into the handoff, for a new owner without a store. Returns
@@ -137,7 +137,7 @@ impl Host {
         }
         drop(store);
 
-        self.advance_soon();
+        self.timer.advance_soon();
         is_recovered
     }
 

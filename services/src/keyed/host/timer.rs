@@ -13,7 +13,7 @@ use tokio::time::{Sleep, sleep};
 use super::Host;
 use crate::keyed::clock;
 
-/// The delay of [`Host::advance_soon`], which tokio rounds up to its next millisecond.
+/// The delay of [`Timer::advance_soon`], which tokio rounds up to its next millisecond.
 const MIN_DELAY: Duration = Duration::from_micros(1);
 
 pub(super) struct Timer {
@@ -25,6 +25,23 @@ pub(super) struct Timer {
 impl Timer {
     pub(super) fn new() -> Self {
         Self { due: None, sleep: Box::pin(sleep(Duration::ZERO)) }
+    }
+
+    /// Schedules the call for the time `due`, unless it is already scheduled earlier.
+    pub(super) fn advance_at(&mut self, due: Instant) {
+        if self.due.is_some_and(|scheduled| scheduled <= due) {
+            return;
+        }
+
+        let delay = due.saturating_duration_since(clock::now());
+        self.due = Some(due);
+        self.sleep.as_mut().reset(tokio::time::Instant::now() + delay);
+    }
+
+    /// Schedules the call to run very soon, so that all events in the current millisecond are handled by one
+    /// call.
+    pub(super) fn advance_soon(&mut self) {
+        self.advance_at(clock::now() + MIN_DELAY);
     }
 }
 
@@ -46,24 +63,5 @@ impl ActorFuture<Host> for Ticks {
             host.advance(ctx);
         }
         Poll::Ready(())
-    }
-}
-
-impl Host {
-    /// Schedules `advance` for the time `due`, unless it is already scheduled earlier.
-    pub(super) fn advance_at(&mut self, due: Instant) {
-        if self.timer.due.is_some_and(|scheduled| scheduled <= due) {
-            return;
-        }
-
-        let delay = due.saturating_duration_since(clock::now());
-        self.timer.due = Some(due);
-        self.timer.sleep.as_mut().reset(tokio::time::Instant::now() + delay);
-    }
-
-    /// Schedules `advance` to run very soon, so that all events in the current millisecond are handled by one
-    /// call.
-    pub(super) fn advance_soon(&mut self) {
-        self.advance_at(clock::now() + MIN_DELAY);
     }
 }
