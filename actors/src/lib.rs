@@ -51,7 +51,7 @@
 //!
 //! ## The delegates of HashiCorp's memberlist
 //!
-//! You can search this reference for the Go names. `docs/from-memberlist.md` in the repository lists the differences.
+//! You can search this reference for the Go names. `docs/reference/from-memberlist.md` in the repository lists the differences.
 //!
 //! | in Go | in this crate |
 //! |---|---|

@@ -137,6 +137,7 @@ impl Admin {
     }
 
     /// Exposes the application's log through the routes, for `memberlist monitor` and `memberlist doctor`.
+    /// `memberlist debug` then includes recent log lines too.
     #[must_use]
     pub fn with_logs(self, lines: &LogLines) -> Self {
         let _ = self.state.logs.set(lines.clone());

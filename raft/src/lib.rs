@@ -48,7 +48,7 @@ pub use self::voters::Voters;
 /// fenced placement.
 pub const REGISTER: &str = "register";
 
-/// Runs the manual's examples as doctests. `manual.md` is a symlink to `docs/raft.md`, and a copy in the
+/// Runs the manual's examples as doctests. `manual.md` is a symlink to `docs/services/raft.md`, and a copy in the
 /// published package.
 #[cfg(doctest)]
 #[doc = include_str!("../manual.md")]

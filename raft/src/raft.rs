@@ -24,6 +24,17 @@ pub const MAX_COMMAND: usize = 512 << 10;
 /// A handle to the replicated state machine `S`, usable from any node of the cluster.
 ///
 /// Reads and writes are linearizable. The handle does not keep the node running.
+///
+/// Reads do not rely on clocks, so each read costs a round trip from the leader to a quorum. Without a quorum, the
+/// error of a call reports what is wrong with each voter.
+///
+/// # Limits
+///
+/// - A command or a query can have 512 KiB. Each voter's node needs a `max_message_size` of at least 1 MiB. That
+///   setting also limits the size of outcomes and answers.
+/// - Each voter keeps the state, the latest snapshot and the log in memory. A snapshot can have 256 MiB. If the state
+///   is larger, the log cannot be compacted and keeps growing, and the voter's status reports the problem.
+/// - The leader processes 64 calls concurrently. Further calls wait in queues.
 pub struct Raft<S> {
     voters: Voters,
     types: Arc<TypeCheck>,
@@ -48,6 +59,12 @@ impl<S: StateMachine> Raft<S> {
     /// The order of the names does not matter. Names are trimmed, and empty names are ignored. When the named
     /// nodes first start, they bootstrap the group. Once the group exists, the name of one running voter is
     /// enough to discover the other voters.
+    ///
+    /// One voter is enough for development, and the maximum is seven. Four voters tolerate no more failures than three.
+    /// The group does not bootstrap if any cluster member already has a log for it.
+    ///
+    /// Changing `voters` does not change an existing group. If the list has voters that the group lacks, the voters log
+    /// a warning, and `memberlist raft` and `memberlist doctor` show the `memberlist raft add` commands to run.
     pub fn new(node: &Cluster, voters: impl IntoIterator<Item: AsRef<str>>) -> Self {
         let names = voters.into_iter().map(|name| name.as_ref().trim().to_owned());
         let names = names.filter(|name| !name.is_empty()).collect();

@@ -87,8 +87,30 @@ memberlist_protocol::debug_as_display!(VoterError);
 
 /// A running Raft voter.
 ///
-/// The voter is restarted after a failure or a panic. It stops when its node stops or when this handle is
-/// dropped.
+/// The voter is restarted after a failure or a panic, with a backoff of 1 to 30 s. It stops when its node stops or when
+/// this handle is dropped.
+///
+/// A leader transfers leadership when its node leaves. Voters find each other through the cluster's membership, so
+/// their addresses may change. After a long partition, they reconnect once the cluster has healed. Elections, changes
+/// of the voter list and failures are logged.
+///
+/// # The file
+///
+/// The file is readable only by its owner, but it is not encrypted. If the disk honors flushes, the file keeps every
+/// acknowledged write through a power failure, even while the file grows or is being repaired.
+///
+/// - A corrupt file makes the start fail. One kind of corruption is not reported: after a crash, damage to the very
+///   last write looks the same as a write that the crash interrupted.
+/// - A voter without its file creates a new file with a new voter ID, and the leader replaces the old ID in the voter
+///   list. The voter counts as unavailable until it has received the log.
+/// - While a voter is catching up with a new file, a voter whose node leaves waits for it, for less than three quarters
+///   of the leave timeout. If a rolling restart replaces every disk faster than that, every log is lost. The voters
+///   then refuse to bootstrap a second group, and the voter whose name sorts first logs a warning.
+/// - Voters that lose their files at the same time cannot tell that a group existed, and neither can a single voter.
+///   They bootstrap a new group with an empty state.
+/// - If a voter has lost entries that it had acknowledged, the leader stops replicating to that voter, logs an error,
+///   and shows the problem in the status. Only the leader that received the acknowledgements can detect the loss, and
+///   only during the same term.
 #[derive(Debug)]
 #[must_use = "dropping a voter stops it"]
 pub struct Voter {

@@ -25,6 +25,8 @@ use crate::registry::watch::{Next, ServiceEvent, Watch, WatchQueue};
 /// Every node has a copy of all registry entries, so lookups are local. A node has a single registry, even if
 /// you call `start` several times, and clones refer to the same registry. The registry stops with the node,
 /// and does not keep the node running.
+///
+/// A cluster can include nodes that do not run `Services`. A name is limited to 255 bytes.
 #[derive(Clone)]
 pub struct Services {
     pub(crate) registry: Arc<Registry>,
@@ -43,6 +45,9 @@ impl Services {
     ///
     /// Several actors may share a name, on one node or on many. If an actor stops, its entry is removed within
     /// half a second.
+    ///
+    /// Registrations are not stored and do not move, so each replica registers its actors when it starts. Messages to
+    /// a registered actor have the same guarantees as other messages.
     ///
     /// Each registered actor has its own queue. A peer that misses the update catches up at the next
     /// push/pull. If the node leaves and joins again, its actors are registered again as new entries.
@@ -98,6 +103,9 @@ impl Services {
     /// If several actors match, successive calls for this name return them in round-robin order. Only the best
     /// replicas take part: eligible replicas come first, then drained or starting replicas, then stopping replicas, and
     /// [unreachable](Entry::is_unreachable) replicas last.
+    ///
+    /// Changes reach peers after a short delay, during which this method can miss a new actor or return an actor that
+    /// has stopped.
     ///
     /// The actors on an unreachable node keep their registered names. If the node recovers before it is
     /// declared dead, its actors receive the messages that were sent in the meantime.

@@ -31,7 +31,9 @@ fn unknown(field: &str, fields: &[&str]) -> String {
             format!("unknown field `{field}`: `{name}` is not a setting; set it on the cluster builder")
         }
         None => {
-            format!("unknown field `{field}`: see the documentation of `Config` or docs/configuration.md")
+            format!(
+                "unknown field `{field}`: see the documentation of `Config` or docs/reference/settings.md"
+            )
         }
     }
 }
@@ -142,8 +144,8 @@ mod tests {
             ("gosip_nodes", "did you mean `gossip_nodes`?"),
             ("label", "`label` is not a setting"),
             ("lable", "`label` is not a setting"),
-            ("colour", "docs/configuration.md"),
-            ("", "docs/configuration.md"),
+            ("colour", "docs/reference/settings.md"),
+            ("", "docs/reference/settings.md"),
         ] {
             let error = unknown(field, &fields);
             assert!(error.contains(expected), "{error}");

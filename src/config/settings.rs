@@ -1,7 +1,7 @@
 //! The definitions of all settings.
 //!
 //! Each entry has the documentation, the name, the type (`as` gives the type that deserializes it), the
-//! default of each preset, and the range. Tests check `docs/configuration.md` against these entries.
+//! default of each preset, and the range. Tests check `docs/reference/settings.md` against these entries.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -156,6 +156,10 @@ settings! {
     /// are rejected during deserialization. Ranges are checked by [`Config::validate`], which the node calls
     /// at startup.
     ///
+    /// Quotes, whitespace and line endings around a value are ignored. Case is ignored too, except in base64 keys
+    /// and in the duration unit `m`. Ambiguous values are rejected, such as the durations `5` and `"5M"`, and the
+    /// size `"64K"`.
+    ///
     /// A `toml` error quotes the offending line. If the file also contains encryption keys, log only the
     /// error's `message()`.
     ///
@@ -185,7 +189,7 @@ settings! {
     /// ```
     ///
     /// The [configuration
-    /// reference](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/configuration.md) lists
+    /// reference](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/reference/settings.md) lists
     /// all defaults and ranges.
     #[derive(Clone, Debug, PartialEq, Serialize)]
     pub struct Config;
@@ -215,6 +219,9 @@ settings! {
     /// Exclusive upper bound of the local health score. The score rises when this node is unhealthy, and a
     /// higher score slows down its probes. If this setting is 1, local health does not affect probing.
     ///
+    /// The score rises when the node must refute a suspicion, when an internal handler runs for longer than
+    /// `stall_after`, and when a probe fails and a member that was asked for an indirect probe does not respond.
+    ///
     /// Range: 1 to 64. Default: 8.
     awareness_max_multiplier: u32 = 8 => 1..=64;
 
@@ -235,7 +242,8 @@ settings! {
     ///
     /// If enabled, the nack is sent early enough to arrive before the requesting member's probe ends. If
     /// disabled, the node sends the nack only after its own ping times out. That is too late if
-    /// `probe_interval` is twice `probe_timeout`. Default: `true`.
+    /// `probe_interval` is twice `probe_timeout`. HashiCorp's memberlist behaves in this way, so its nacks are not
+    /// counted with its LAN and WAN presets. Default: `true`.
     early_nacks: bool = true;
     /// Whether each node decides independently that a member is dead.
     ///
@@ -260,11 +268,28 @@ settings! {
     ///
     /// A host is unresponsive if it neither responds to pings nor accepts connections. If other members confirm
     /// this, the host is declared dead soon after the limit. A stopped or overloaded process gets more time,
-    /// because its kernel still accepts connections. A host that pauses repeatedly is subject to
-    /// `flap_limit`.
+    /// because its kernel still accepts connections. A lower limit detects failures sooner. With a limit of 1.5 s, an
+    /// idle node sends one extra datagram per second.
     ///
     /// Range: 100 ms to 1 h, and at least 1.5 probe intervals. Default: `None`, which means three probe
     /// intervals (3 s on a LAN).
+    ///
+    /// # Exceptions
+    ///
+    /// - A host is flapping if its pauses cause more than `flap_limit` suspicions within 60 probe intervals. A
+    ///   flapping host is declared dead, even if each pause is shorter than this limit.
+    /// - The limit has no effect with the HashiCorp wire format, or if `early_verdicts` is disabled. The usual
+    ///   suspicion timeout then applies, and no host is reported as unreachable.
+    /// - If a firewall drops TCP, or if connections pass through a proxy, a paused process counts as an
+    ///   unresponsive host.
+    ///
+    /// In the following cases, an unresponsive host is not reported as unreachable. It is treated like a paused
+    /// process, which has a longer timeout:
+    ///
+    /// - A proxy accepts connections on the host's behalf, and the nodes have not recognized the proxy.
+    /// - The probing nodes are unhealthy, or have lost more than 30 % of their recent pings.
+    /// - `probe_interval` and `probe_timeout` leave less than 100 ms, or less than three round-trip times, for a
+    ///   connection attempt.
     #[serde(serialize_with = "crate::config::span::serialize_option")]
     frozen_host_limit: Option<Duration> as Span = None;
 
@@ -319,10 +344,15 @@ settings! {
     /// for the definition of well-founded.
     ///
     /// Damping applies to a member that is declared dead twice within ten times this period. It also applies
-    /// to a member that exceeds `flap_limit`. Damping is suspended while many members flap simultaneously.
+    /// to a member that exceeds `flap_limit` far more often than its peers. Damping is suspended while many members
+    /// flap simultaneously.
     ///
     /// Choose a period that is longer than the disturbance you want to damp. For example, a network path
     /// might alternate between up and down every 20 s.
+    ///
+    /// There is no damping in a cluster of fewer than five members, or for two members that flap together in a cluster
+    /// of up to nineteen. Three restarts without a leave within ten periods count as a crash loop, which is only
+    /// reported. The value 0 also disables the reports of flapping.
     ///
     /// Range: 1 s to 1 h, or 0 to disable. Default: 30 s (WAN: 2 min, local: 10 s).
     #[serde(with = "crate::config::span")]
@@ -381,7 +411,7 @@ settings! {
     /// The wire format, which must be the same on all nodes.
     ///
     /// With `hashicorp`, the node can join a HashiCorp memberlist cluster, and features that this format
-    /// cannot express are disabled (see `docs/hashicorp.md`). Default: `native`.
+    /// cannot express are disabled (see `docs/reference/hashicorp.md`). Default: `native`.
     wire: Wire as WireName = Wire::Native;
     /// The memberlist protocol version that this node sends with the HashiCorp wire format. The node accepts
     /// all versions.
@@ -433,6 +463,11 @@ settings! {
     /// then backs off to every 10 s. If a source stops returning any seeds, some members query that source
     /// every second for ten minutes.
     ///
+    /// The frequent retries of a lost seed apply only to a source with at most eight addresses, and not to an
+    /// address passed to `Cluster::join`. Each retry queries the source again, so a source that runs a command runs
+    /// it once per retry. An interval of 0 disables these retries, and a restarted seed then does not join through
+    /// a peer that probes its previous instance.
+    ///
     /// Range: 100 ms to 1 h, or 0 to query only while the node has no peers. Default: 30 s (WAN: 60 s, local:
     /// 15 s).
     #[serde(with = "crate::config::span")]
@@ -464,7 +499,8 @@ settings! {
     /// Requires `min <= current <= max`. Default: all zero.
     delegate_version: VersionRange as Nested<VersionRange> = VersionRange { min: 0, max: 0, current: 0 };
 
-    /// How long a dead member stays in the member table. Default: 72 h.
+    /// How long a dead member stays in the member table. The record of a dead or departed member uses more memory than
+    /// the record of a live member. Default: 72 h.
     #[serde(with = "crate::config::span")]
     dead_retention: Duration as Span = secs(72 * 3600) => ms(1)..=YEAR;
     /// How long a member that left stays in the member table. Default: 24 h.
@@ -504,7 +540,10 @@ settings! {
     ///
     /// Range: 64 to 1,000,000. Default: 1,024.
     control_queue_depth: usize = 1024 => 64..=MAX_COUNT;
-    /// Capacity of the gossip queue, in updates.
+    /// Capacity of the gossip queue, in updates. Updates that do not fit are dropped, and counted as `pruned`.
+    ///
+    /// Gossip carries about 16 membership changes per second, so the updates from 5,000 restarts circulate for five
+    /// minutes. With the native protocol, views converge much sooner, because nodes also exchange their differences.
     ///
     /// Range: 16 to 1,000,000. Default: 16,384.
     max_broadcasts: usize = 16_384 => 16..=MAX_COUNT;
@@ -532,7 +571,7 @@ settings! {
     /// Range: 0 to 65,000. Default: 700, which is half a packet.
     gossiped_broadcast_size: usize as Size = 700 => 0..=MAX_PACKET;
     /// Maximum size of an application message sent over a stream, in bytes. With the HashiCorp wire format,
-    /// memberlist's own limit also applies (see `docs/hashicorp.md`).
+    /// memberlist's own limit also applies: 20 MiB, or slightly less with a key.
     ///
     /// Range: 1 KiB to 1 GiB. Default: 20 MiB.
     max_message_size: usize as Size = 20 << 20 => 1 << 10..=1 << 30;
@@ -565,6 +604,9 @@ settings! {
     link_window: Duration as Span = secs(30) => secs(1)..=secs(600);
     /// Maximum number of open link connections, counted separately for inbound and outbound connections. They
     /// do not count towards `max_streams`.
+    ///
+    /// Each connection uses one file descriptor. The agent raises its open file limit to the host's maximum, but other
+    /// applications must do so themselves.
     ///
     /// Range: 4 to 65,536. Default: 2,048.
     max_links: usize = 2048 => 4..=65_536;

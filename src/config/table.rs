@@ -1,4 +1,4 @@
-//! Tests that compare the table in `docs/configuration.md` with the settings.
+//! Tests that compare the table in `docs/reference/settings.md` with the settings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::Config;
 
-const TABLE: &str = include_str!("../../docs/configuration.md");
+const TABLE: &str = include_str!("../../docs/reference/settings.md");
 
 struct Row {
     defaults: [&'static str; 3],

@@ -51,6 +51,7 @@ type Mark = u64;
 /// Returns `true` if a push/pull with `partner` should exchange only the differing records. The member table
 /// must be large, and both nodes must support this kind of exchange. A small table is sent in full, because
 /// that takes only one round trip.
+/// Joins and reconnections always transfer the full state.
 pub fn are_exchanged(view: &View, partner: &Member, wire: Wire) -> bool {
     view.members().is_large()
         && wire.has_version_3(view.local().versions)

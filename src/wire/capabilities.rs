@@ -19,6 +19,27 @@ pub enum Wire {
     #[default]
     Native,
     /// The format of HashiCorp's memberlist, which Consul, Nomad, Serf and Alertmanager also use.
+    ///
+    /// Protocol versions 1 to 5 are supported. `docs/reference/hashicorp.md` has the main limitations. These are
+    /// the remaining differences from the native format:
+    ///
+    /// - A message has at most 20 MiB, or slightly less with a key. It does not identify its sender, so
+    ///   `UserBytes::from` contains only an address. The messages of Consul servers and of Alertmanager arrive as
+    ///   untyped bytes.
+    /// - A node can have either tags or opaque metadata, but not both. Tags use Serf's encoding. `serf rtt` and
+    ///   `serf reachability` have no information about the node.
+    /// - A join is refused if a member at another address has the joining node's name. The name becomes available
+    ///   when that member has left, or has been dead for `dead_node_reclaim_time`.
+    /// - A joining node cannot withdraw. If its `admit` actor rejects a merge, `join` fails, but the seed has
+    ///   already added the node, and the two sides merge seconds later. Reject each unwanted member as well, or run
+    ///   the check on the seeds.
+    /// - A push/pull carries only the first of the application's shared states.
+    /// - The settings `own_verdicts`, `early_verdicts`, `weigh_accusers` and `frozen_host_limit` have no effect.
+    /// - There are no packet streams, so a node in TCP-only mode fails to start.
+    /// - Cluster-wide commands, such as `rotate_cluster`, are refused.
+    /// - Peers do not report that they have rejected a key. A node therefore does not fall back from the key in its
+    ///   keyring file to its configured key.
+    /// - With protocol version 1, all nodes must use the same port.
     HashiCorp,
 }
 

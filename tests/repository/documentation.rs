@@ -9,7 +9,7 @@ use memberlist_tests::sources::{root, rust_files};
 use super::text::{manual, prose, read, rows, tests};
 
 const README: &str = include_str!("../../README.md");
-const FROM_MEMBERLIST: &str = include_str!("../../docs/from-memberlist.md");
+const FROM_MEMBERLIST: &str = include_str!("../../docs/reference/from-memberlist.md");
 const COVERAGE: &str = include_str!("../memberlist-map.md");
 
 /// Returns the concatenated Rust sources in these directories.
@@ -22,6 +22,38 @@ fn first_block<'a>(text: &'a str, language: &str) -> &'a str {
     let start = text.find(&format!("```{language}\n")).expect("a block");
     let end = text[start + 3..].find("```").expect("its end");
     &text[start..start + 3 + end]
+}
+
+/// Returns the number of words in the pages below `directory`, including their code.
+fn words_below(directory: &str) -> usize {
+    let pages = manual().into_iter().filter(|page| page.starts_with(directory));
+    pages.map(|page| read(&root().join(page)).split_whitespace().count()).sum()
+}
+
+#[test]
+fn guide_and_manual_stay_short() {
+    for (directory, limit) in [("docs/guide/", 9_000), ("docs/", 50_000)] {
+        let words = words_below(directory);
+        assert!(words > limit / 2, "only {words} words were found below {directory}");
+        assert!(
+            words <= limit,
+            "{directory} has {words} words (max {limit}); see \"The manual\" in CONTRIBUTING.md"
+        );
+    }
+}
+
+#[test]
+fn rust_code_of_every_page_is_run() {
+    // A script runs the tutorials, and the Raft crate has its page as a doctest.
+    let elsewhere = ["docs/guide/hash-ring.md", "docs/services/tutorial-web.md", "docs/services/raft.md"];
+    let mut pages = manual();
+    pages.retain(|page| read(&root().join(page)).contains("```rust") && !elsewhere.contains(&page.as_str()));
+
+    assert!(pages.len() > 15, "{pages:?}");
+    for page in pages {
+        let is_included = include_str!("doctests.rs").contains(&format!("\"../../{page}\""));
+        assert!(is_included, "add {page} to doctests.rs");
+    }
 }
 
 #[test]
@@ -43,7 +75,7 @@ fn examples_readme_names_each_example() {
 }
 
 #[test]
-fn from_env_and_the_guide_have_the_agents_variables() {
+fn from_env_and_the_manual_have_the_agents_variables() {
     let variables = |text: &str| -> BTreeSet<String> {
         let words = text.split(|c: char| !c.is_ascii_uppercase() && c != '_');
         words
@@ -52,18 +84,21 @@ fn from_env_and_the_guide_have_the_agents_variables() {
             .map(Into::into)
             .collect()
     };
-    let [mut agent, library, shutdown, guide] = [
+    let [mut agent, library, shutdown] = [
         "admin/src/bin/memberlist/settings.rs",
         "actors/src/assembly/environment/mod.rs",
         "actors/src/cluster/shutdown/variables.rs",
-        "docs/guide.md",
     ]
     .map(|path| variables(&read(&root().join(path))));
     // These configure the agent's own process, and not its node.
     agent.retain(|name| !["CONFIG", "HTTP", "LOG", "TOKEN"].contains(&name.as_str()));
     // The agent hosts no keyed actors, so it has no use for these.
     agent.extend(["ACCEPT_UNREADABLE_STATES", "MACHINE"].map(String::from));
-    assert_eq!((&library, &guide), (&agent, &(&agent | &shutdown)));
+
+    let settings = read(&root().join("docs/reference/settings.md"));
+    let section = settings.split("\n## ").find(|section| section.starts_with("Environment variables"));
+    let manual = variables(section.expect("the section of variables"));
+    assert_eq!((&library, &manual), (&agent, &(&agent | &shutdown)));
 }
 
 #[test]
@@ -114,7 +149,7 @@ fn locked_packages_support_the_stated_rust_version() {
     // 1.89 is older than 1.89.1, and the same as 1.89.0.
     let stated = [rust(stated), vec![0]].concat();
     // Only a Raft voter depends on redb.
-    assert!(read(&root().join("docs/stability.md")).contains("A Raft voter requires Rust 1.90,"));
+    assert!(read(&root().join("docs/reference/stability.md")).contains("A Raft voter requires Rust 1.90,"));
     let is_too_new = |(package, version): &&(String, Vec<u32>)| {
         *version > if package.contains("#redb@") { rust("1.90.0") } else { stated.clone() }
     };

@@ -1,7 +1,8 @@
 //! Checks the links of documents, messages and alerts, and the tests that the page of guarantees links to.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use memberlist_tests::sources::root;
 
@@ -27,8 +28,8 @@ const REPOSITORY: [&str; 2] = [
     concat!(env!("CARGO_PKG_REPOSITORY"), "/tree/main/"),
 ];
 
-/// Pages that only forward the links of released code.
-const FORWARDING_PAGES: [&str; 2] = ["config.md", "registers.md"];
+/// Released programs print this path, so the page points to the settings.
+const FORWARDING_PAGE: &str = "configuration.md";
 
 struct Link {
     target: String,
@@ -46,10 +47,32 @@ impl Link {
     }
 }
 
+/// Returns the inline links, and the targets of the reference-style links.
 fn links(text: &str) -> Vec<Link> {
     let text = prose(text);
     let targets = text.split("](").skip(1).filter_map(|rest| rest.split_once(')'));
-    targets.map(|(target, _)| Link::parse(target)).collect()
+    targets.map(|(target, _)| Link::parse(target)).chain(definitions(&text).into_values()).collect()
+}
+
+/// Returns the lines of the form `[label]: target`, by label.
+fn definitions(text: &str) -> BTreeMap<String, Link> {
+    let text = prose(text);
+    let lines = text.lines().filter_map(|line| line.strip_prefix('[')?.split_once("]: "));
+    let definitions = lines.filter(|(label, _)| !label.contains(']'));
+    definitions.map(|(label, target)| (label.to_owned(), Link::parse(target))).collect()
+}
+
+/// Returns the labels of the links of the form `[text][label]`.
+fn references(text: &str) -> BTreeSet<String> {
+    let without_code: String = prose(text).split('`').step_by(2).collect();
+    let labels = without_code.split("][").skip(1).filter_map(|rest| rest.split_once(']'));
+    labels.map(|(label, _)| label.to_owned()).collect()
+}
+
+fn documents() -> Vec<PathBuf> {
+    let mut documents = files(&root());
+    documents.retain(|path| path.extension() == Some("md".as_ref()));
+    documents
 }
 
 /// Returns the path that follows each occurrence of `prefix`.
@@ -81,13 +104,33 @@ fn resolves(document: &Path, link: &str) -> bool {
 #[test]
 fn relative_links_resolve() {
     let mut count = 0;
-    for document in files(&root()).iter().filter(|path| path.extension() == Some("md".as_ref())) {
+    for document in &documents() {
         for link in links(&read(document)).iter().filter(|link| !link.is_absolute()) {
             assert!(resolves(document, &link.target), "{}: {}", document.display(), link.target);
             count += 1;
         }
     }
     assert!(count > 500, "{count}");
+}
+
+#[test]
+fn reference_style_links_are_defined_and_their_definitions_are_used() {
+    let mut count = 0;
+    for document in documents() {
+        let text = read(&document);
+        let definitions = definitions(&text);
+        for label in references(&text) {
+            assert!(definitions.contains_key(&label), "{}: [{label}] is not defined", document.display());
+            count += 1;
+        }
+
+        // A link may also consist of its label alone.
+        for label in definitions.keys() {
+            let is_used = text.matches(&format!("[{label}]")).count() > 1;
+            assert!(is_used, "{}: [{label}] is not used", document.display());
+        }
+    }
+    assert!(count > 50, "{count}");
 }
 
 #[test]
@@ -125,7 +168,7 @@ fn index_links_to_every_page() {
     for page in manual() {
         let name = page.trim_start_matches("docs/");
         let is_listed = index.iter().any(|link| link.target.starts_with(name));
-        assert!(is_listed || name == "README.md" || FORWARDING_PAGES.contains(&name), "{page}");
+        assert!(is_listed || name == "README.md" || name == FORWARDING_PAGE, "{page}");
     }
 }
 
@@ -137,8 +180,10 @@ fn each_guarantee_links_to_an_existing_test() {
 
     let table = rows(&text);
     assert!(table.len() > 10, "{} features", table.len());
+    let definitions = definitions(&text);
     for cell in table.iter().flat_map(|row| &row[1..]) {
-        assert!(links(cell).iter().any(is_test), "this cell has no test: {cell}");
+        let has_test = references(cell).iter().any(|label| definitions.get(label).is_some_and(is_test));
+        assert!(has_test, "this cell has no test: {cell}");
     }
 
     for link in links(&text).into_iter().filter(is_test) {

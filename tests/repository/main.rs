@@ -3,6 +3,7 @@
 mod architecture;
 mod documentation;
 mod function_bodies;
+mod guide;
 mod imports;
 mod links;
 mod log_fields;

@@ -5,6 +5,8 @@ use std::fs;
 use actix_memberlist::internal::is_unknown_variable;
 use memberlist_tests::sources::root;
 
+use super::text::manual;
+
 fn read(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap()
 }
@@ -17,9 +19,7 @@ fn between<'a>(text: &'a str, start: &str, end: &str) -> &'a str {
 
 #[test]
 fn manual_prescribes_the_agents_signals_only_for_the_agent() {
-    let files = fs::read_dir(root().join("docs")).unwrap().map(|entry| entry.unwrap().path());
-    let pages = files.filter(|path| path.extension() == Some("md".as_ref()));
-    let manual: String = pages.map(|path| fs::read_to_string(path).unwrap()).collect();
+    let manual: String = manual().iter().map(|page| read(page)).collect();
 
     let lines: Vec<_> =
         manual.lines().filter(|line| line.contains("SIGHUP") || line.contains("SIGUSR1")).collect();
@@ -32,7 +32,7 @@ fn manual_prescribes_the_agents_signals_only_for_the_agent() {
 
 #[test]
 fn presence_recipe_pings_like_the_reference_service() {
-    let recipe = read("docs/replacing-redis.md");
+    let recipe = read("docs/services/recipes.md");
     let service = read("examples/web_service/presence.rs");
     for (start, end) in [("const PING_INTERVAL", "#[derive"), ("async fn keep_alive", "\n}\n")] {
         assert_eq!(between(&recipe, start, end), between(&service, start, end));
@@ -62,7 +62,7 @@ fn manifest_spreads_each_release_and_sets_the_manuals_retention() {
     assert_eq!(between(&manifest, "matchLabelKeys: ", "\n"), "[pod-template-hash]");
 
     let retention = between(&manifest, "MEMBERLIST_DEAD_RETENTION, value: ", " }");
-    assert!(read("docs/operations.md").contains(&format!("`MEMBERLIST_DEAD_RETENTION={retention}`")));
+    assert!(read("docs/operations/running.md").contains(&format!("`MEMBERLIST_DEAD_RETENTION={retention}`")));
     for word in manifest.split(|c: char| !c.is_ascii_uppercase() && c != '_') {
         assert!(!is_unknown_variable(word, "".as_ref()), "{word}");
     }

@@ -23,6 +23,12 @@ const LEFT_OUT: [&str; 12] = [
 /// The items of the module `node_actor` that its example imports. Their names are too common for a prelude.
 const NODE_ACTOR: [&str; 5] = ["BroadcastMessage", "Node", "SendTo", "Serve", "Subscribe"];
 
+/// The items that the guide imports from the module `supervisor`. actix's prelude has a `Supervisor` too.
+const SUPERVISOR: [&str; 3] = ["Child", "RestartPolicy", "Supervisor"];
+
+/// The guide names this message with its path, because few applications handle it.
+const NAMED_WITH_PATH: [&str; 1] = ["BeforeLeave"];
+
 /// The names that the prelude of the services leaves out. Its documentation gives the reason.
 const LEFT_OUT_OF_SERVICES: [&str; 1] = ["Entry"];
 
@@ -52,7 +58,7 @@ fn preludes_have_the_names_of_the_guide_and_the_examples() {
     assert_eq!(items(sample, "a::"), ["B", "c", "D", "e"]);
 
     let mut files = rust_files(&root().join("examples"));
-    files.push(root().join("docs/guide.md"));
+    files.extend(super::text::files(&root().join("docs/guide")));
     for (folder, prefix) in [("actors", "actix_memberlist::"), ("services", "actix_memberlist_services::")] {
         let prelude = read_to_string(root().join(folder).join("src/prelude.rs")).unwrap();
         let exported = items(&prelude, "pub use crate::");
@@ -60,7 +66,14 @@ fn preludes_have_the_names_of_the_guide_and_the_examples() {
 
         for file in &files {
             for item in items(&read_to_string(file).unwrap(), prefix) {
-                let lists = [&exported[..], &LEFT_OUT, &NODE_ACTOR, &LEFT_OUT_OF_SERVICES];
+                let lists = [
+                    &exported[..],
+                    &LEFT_OUT,
+                    &NODE_ACTOR,
+                    &SUPERVISOR,
+                    &NAMED_WITH_PATH,
+                    &LEFT_OUT_OF_SERVICES,
+                ];
                 let is_known = lists.iter().any(|list| list.contains(&item));
                 assert!(is_known, "{} needs {item}, which {prefix}prelude lacks", file.display());
             }

@@ -31,8 +31,9 @@ pub fn files(directory: &Path) -> Vec<PathBuf> {
 
 /// Returns the paths of the README and of the manual's pages, relative to the repository.
 pub fn manual() -> Vec<String> {
-    let entries = fs::read_dir(root().join("docs")).unwrap();
-    let paths = entries.map(|entry| format!("docs/{}", entry.unwrap().file_name().display()));
+    let root = root();
+    let relative = |path: PathBuf| path.strip_prefix(&root).unwrap().to_string_lossy().replace('\\', "/");
+    let paths = files(&root.join("docs")).into_iter().map(relative);
     paths.filter(|path| path.ends_with(".md")).chain(["README.md".to_owned()]).collect()
 }
 

@@ -185,6 +185,9 @@ impl ClusterBuilder {
     ///   seed that accepts the join, or the first node that joins this node. Routes over loopback, link-local
     ///   addresses and container bridges are ignored.
     /// - Later peers do not change the address, but the node follows changes of the host's addresses.
+    /// - The log line `advertised address changed` names the interface and the peer.
+    /// - If seeds respond equally quickly over several networks, the node keeps the address of the default route.
+    /// - If a private interface goes down, the node does not fall back to the default route.
     ///
     /// Startup fails if no peer could use the configured address:
     ///
@@ -297,6 +300,8 @@ impl ClusterBuilder {
     /// Declares that the network has no UDP. Probes, gossip and casts then travel over a bounded set of
     /// persistent TCP connections, and every feature works as usual. Off by default.
     ///
+    /// Each connection uses a file descriptor, and a lost TCP segment delays all later packets to the same peer.
+    ///
     /// The node still receives datagrams, and sends them to members that run release 0.1.2 or older. You can
     /// therefore change this setting node by node. It is not available with HashiCorp's wire protocol.
     ///
@@ -401,6 +406,12 @@ impl ClusterBuilder {
 
     /// Enables distributed tracing, so that messages carry the sender's trace context and their handlers get
     /// a span. Tracing is off by default.
+    ///
+    /// The `tracing` subscriber must be global, because spans are created on the thread that reads the message, which
+    /// is often the node's thread.
+    ///
+    /// A traced message is 30 bytes longer. Without a hook, tracing causes no allocations, takes no locks and adds no
+    /// bytes.
     ///
     /// A peer without a trace hook still handles these messages, but creates no span. Releases up to 0.1.2
     /// have no trace hook.
@@ -535,6 +546,10 @@ impl ClusterBuilder {
     ///
     /// See [`Cluster::join`] for the seed formats.
     ///
+    /// A joining node contacts all of its seeds, up to 64 addresses per host name, and each seed sends its full state.
+    /// A seed that is already sending as many states as it can drops the request with the reason `too_many_states`, and
+    /// the node retries.
+    ///
     /// # Finding the cluster
     /// The first row that applies decides whether a replica has found its cluster. Its *group* is the replica
     /// and the members that it sees. Each address of a DNS name counts as one seed. Give every replica the
@@ -558,8 +573,24 @@ impl ClusterBuilder {
     /// up, and takes fenced keys unless it is refused. A lone replica that relies on its rejoin file also needs its
     /// readiness checks to pass before it works.
     ///
+    /// A seed's refusal lasts until that address admits the replica, closes its port or leaves the seed list. One
+    /// misconfigured replica therefore stalls a first start, or a restart of all other replicas.
+    ///
+    /// Closed ports count as stopped replicas only with [`Config::count_refusals`]. Except on Linux 5.8 and later, a
+    /// firewall's ICMP port-unreachable error looks like a closed port. So does a firewall that sends TCP resets,
+    /// behind which even one new replica can found a second cluster.
+    ///
     /// New replicas can found a second cluster if DNS omits the running one for 15 s, or if no seed refuses
     /// them and one of the later rows applies.
+    ///
+    /// A lone replica that relies on its rejoin file may be cut off, so its shared values and sessions stay unsynced,
+    /// unless all members in the file have closed ports. Their readiness checks keep the replica unready in the
+    /// meantime. If a replica's only peer dies before the first sync, the replica waits for that peer's data until the
+    /// seeds no longer list the peer, or the peer's port is closed.
+    ///
+    /// When the first peer joins a replica that became ready without its seeds, requests to the replica's keyed actors
+    /// wait for up to 3 s, because the peer may belong to a running cluster. That cluster's states then win any
+    /// conflict.
     pub fn seeds<D: Discover>(mut self, source: D) -> Self {
         self.plan.seed_sources.push(SeedSource::new(source));
         self
@@ -569,7 +600,10 @@ impl ClusterBuilder {
     /// [`store`](crate::runtime::store). After a restart, the node can then rejoin without seeds.
     ///
     /// The directory must exist. The file contains member addresses, but no secrets. A second file, whose
-    /// name ends in `.peers`, keeps dead and absent members known across a restart.
+    /// name ends in `.peers`, keeps up to 256 dead and absent members known across a restart.
+    ///
+    /// The rejoin file also stores a label that was changed at run time, which applies until you change the configured
+    /// label. A renamed node starts a new file once it has joined its peers.
     ///
     /// A damaged or missing file does not prevent startup. An unresponsive disk only causes delays: one
     /// second at startup, and half a second at shutdown.

@@ -24,6 +24,14 @@ impl Cluster {
     /// Each call creates a new address, and causes no network traffic. See [`serve`](Self::serve) for ordering and
     /// backpressure.
     ///
+    /// Each address is a separate handler, with the limits of any handler. The addresses on one node share a send
+    /// queue, which `send` can fill. To send to thousands of addresses, keep a `Recipient` for each, because its
+    /// messages wait for capacity. An address with a watcher and a `Recipient` takes roughly 15 kB on the two nodes
+    /// together.
+    ///
+    /// A leaving node refuses messages for its addresses, so finish reading a stream before the leave. A leaving node
+    /// can still send, so a worker can finish its streams.
+    ///
     /// ```
     /// # use actix_memberlist::{Address, Cluster, Peer, PeerMessage, handler_fn};
     /// # use serde::{Deserialize, Serialize};

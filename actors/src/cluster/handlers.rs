@@ -26,12 +26,14 @@ impl Cluster {
     /// a warning if an actor's thread is blocked for several seconds, provided that the actor has handled at
     /// least one message.
     ///
-    /// `docs/messages.md` states the five rules for remote actors. The next sections add their rare cases.
+    /// `docs/guide/messages.md` states the five rules for remote actors. The next sections add their rare cases.
     ///
     /// # Order
     /// The order holds for each actor, whether it is served, exposed or registered, and also for messages to the local
     /// node. Each handler function and each channel counts as a separate actor.
     ///
+    /// - A message can lose its place among other types if its own type has a message over 64 KiB in transit, or if its
+    ///   handler is far behind. Nothing passes a message whose [`Sent`](crate::Sent) has completed.
     /// - A direct call can pass the messages that are still in a `Recipient`. The `Recipient`s of two addresses, or of
     ///   an address and a peer, keep no order between them.
     /// - A response can pass the one-way messages that its handler has sent to the caller.
@@ -41,6 +43,8 @@ impl Cluster {
     ///   have none.
     ///
     /// # Backpressure
+    /// An actor runs as many messages concurrently as it would locally, until it is far behind.
+    ///
     /// A message is unfinished until the handler has returned its result, or until its deadline. The mailbox's capacity
     /// does not apply to it. A slow handler does not delay the node, and shares only the following limits and the
     /// [send queues](crate::Peer::send) with other actors.
@@ -66,6 +70,9 @@ impl Cluster {
     /// # Overload
     /// The receiver shortens a timeout by about 0.1 %, to allow for clock drift. Skipped requests time out, and count
     /// as `memberlist_dropped{reason="expired"}`.
+    ///
+    /// As in plain actix, an actor whose calls wait for a connection pool answers nothing in time under a lasting
+    /// overload. A [`concurrent_handler_fn`](crate::concurrent_handler_fn) with the size of the pool keeps answering.
     ///
     /// Functions, channels and actors that block their thread skip requests earlier under overload, so that the
     /// remaining requests have enough time. After a request has expired in their backlog, they skip those that have

@@ -36,6 +36,8 @@ impl Cluster {
     /// reached, unless every seed is malformed. If a leave and a join overlap, the later call wins: a join
     /// first waits for the end of a leave that is in progress.
     ///
+    /// If this call fails on a node that has no seeds and never had a peer, the node is unready until it has a peer.
+    ///
     /// [`NodeId`]: crate::NodeId
     ///
     /// # Errors
@@ -88,7 +90,8 @@ impl Cluster {
     /// - The node has [joined](JoinState::is_ready).
     /// - Every [check](Self::add_readiness_check) has passed.
     /// - Neither a [shutdown](crate::GracefulShutdown) nor a leave has begun.
-    /// - The node's thread has run within the last 30 s.
+    /// - The node's thread has run within the last 30 s. A log that nobody reads can block that thread.
+    /// - The node is not [unreachable](crate::NodeEvent::Unreachable) for the peers that it reaches.
     ///
     /// Calling this method declares the application's [startup](crate::GracefulShutdown#startup) to be over. From
     /// the first call on, the replica has no keys, singletons or jobs until it has

@@ -204,6 +204,9 @@ impl Cluster {
     /// With the `testing` feature, every node wraps its network in
     /// [`Faulty`](crate::network::faulty::Faulty), so the application under test needs no changes. Random
     /// faults use the node's [`rng_seed`](crate::ClusterBuilder::rng_seed), or 0 if no seed is set.
+    ///
+    /// If you cut only the path between two nodes of a larger cluster, both remain members, because their peers relay
+    /// pings between them. For a partition, use `TestCluster::partition`.
     #[cfg(feature = "testing")]
     pub fn faults(&self) -> crate::network::faulty::Faults {
         let view = self.node().core.view.follow();
@@ -298,6 +301,8 @@ impl Cluster {
     ///
     /// The future completes when this node has applied the change and started to gossip it.
     ///
+    /// With HashiCorp's wire protocol, this also replaces an operator's drain, because the tags are the metadata.
+    ///
     /// # Errors
     /// Returns an [`UpdateError`] if the update fails. The metadata is unchanged in that case.
     #[doc(alias = "NodeMeta", alias = "UpdateNode")]
@@ -369,6 +374,12 @@ impl Cluster {
     /// behind a partition, it refutes the leave when the partition heals, and returns with a higher
     /// incarnation. Nodes on its side of the partition may briefly list it as left.
     ///
+    /// A dead member's name can be reused without this call, but with HashiCorp's wire protocol only after
+    /// `dead_node_reclaim_time`. If a live member takes the address of a dead member, all nodes forget the dead member.
+    ///
+    /// If a node was down during the call, and all other nodes restart before that node returns, the member is reported
+    /// as dead again. Repeat the call in that case.
+    ///
     /// # Errors
     /// Nothing changes if the call fails.
     /// - [`UpdateError::Unknown`] if no member has this name.
@@ -398,9 +409,12 @@ impl Cluster {
     /// The node keeps responding to peers until [`Cluster::shutdown`]. Calling `leave` again resends the
     /// leave message. Call [`join`](Cluster::join) to rejoin, and to accept messages again.
     ///
-    /// An unfinished request has an unknown outcome. The leave does not wait for the subscribers of a topic,
-    /// for expired requests, or for tasks that a handler has spawned. A node accepts its own one-way messages
-    /// throughout, so stop the tasks that send them before you leave.
+    /// An unfinished request has an unknown outcome. So may a request that is still in transit when the node has left.
+    /// The backlogs of remote `Recipient`s get the same time as outgoing uploads. Towards the end of the leave, the
+    /// node's own calls fail too.
+    ///
+    /// The leave does not wait for the subscribers of a topic, for expired requests, or for tasks that a handler has
+    /// spawned. A node accepts its own one-way messages throughout, so stop the tasks that send them before you leave.
     ///
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.

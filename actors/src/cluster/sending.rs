@@ -71,7 +71,8 @@ impl Cluster {
         let datagrams = &node.shared.datagrams;
         datagrams.check(&target, UNTYPED, bytes.len(), node.shared.longest_datagram())?;
 
-        // Not every network path can carry a datagram above the usual size. Use a link instead, if the target is a member.
+        // Not every network path can carry a datagram above the usual size. Use a link instead, if the target is a
+        // member.
         let usual_size = node.shared.max_broadcast.load(Relaxed);
         let is_oversized = datagrams.check(&target, UNTYPED, bytes.len(), usual_size).is_err();
         if is_oversized && let Some(peer) = self.peer_at_address(addr) {
@@ -136,7 +137,8 @@ impl Cluster {
     /// A node that knows no other member, not even a dead or left member, holds its broadcasts until it has a
     /// peer. It holds the newest broadcasts that fit into
     /// [`Config::max_user_broadcasts`](crate::Config::max_user_broadcasts) and
-    /// [`Config::max_user_broadcast_bytes`](crate::Config::max_user_broadcast_bytes), for any length of time.
+    /// [`Config::max_user_broadcast_bytes`](crate::Config::max_user_broadcast_bytes), for any length of time. When the
+    /// first peer joins, the broadcasts that did not fit are counted as `pruned`.
     ///
     /// # Errors
     /// - [`SendError::TooLarge`] if the message exceeds

@@ -29,7 +29,8 @@ impl Cluster {
     /// holders. If that takes more than ten seconds, apart from the wait to found a new cluster,
     /// the map opens with the entries received so far, and
     /// [`sync_state`](SharedMap::sync_state) is `Unsynced`. A [graceful shutdown](crate::GracefulShutdown)
-    /// shortens the wait to one second.
+    /// shortens the wait to one second. The wait to found a cluster adds up to 30 s, and loading the map's file adds
+    /// its own time.
     ///
     /// Give every replica the same seeds, including the first replica. If a node's only seed is the node
     /// itself, opening a value waits until three seconds after startup. This delay gives existing peers time

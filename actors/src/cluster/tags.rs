@@ -37,7 +37,8 @@ impl Cluster {
     }
 
     /// Replaces all tags of this node. Tags are the usual way to publish facts about a node, such as its role
-    /// or zone. If an operator has drained the node, the tag `drain` stays, and counts towards the limit.
+    /// or zone. If an operator has drained the node, the tag `drain` stays, and counts towards the limit. A `drain` tag
+    /// that the application has set itself is replaced like any other tag.
     ///
     /// Tags are limited to 512 bytes in total; see [`ClusterBuilder::tag`](crate::ClusterBuilder::tag). The
     /// future completes when this node has applied the change and started to gossip it.

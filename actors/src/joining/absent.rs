@@ -3,6 +3,11 @@
 //! An absent member is in the membership table, or is *missing*: this node knew it before restarting,
 //! and has not seen it since. A missing member that had left has the state `Left`. A missing member that
 //! was alive has the state `Dead`, but is not reported as dead, because it may have left in the meantime.
+//!
+//! Before a key or label change, the CLI asks all members whom they expect back. If the whole cluster crashed, a
+//! member that has not returned counts as absent for `dead_retention`, although `memberlist status` does not report
+//! it. That does not work in a cluster of more than 256 members, because of the size of the peer file. After a
+//! graceful stop of the whole cluster, the usual five minutes apply.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

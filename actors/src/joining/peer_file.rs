@@ -10,6 +10,11 @@
 //! alive 0 00c0ffee00c0ffef 1 10.0.0.2:7946 n2
 //! end
 //! ```
+//!
+//! A restarted node lists the dead members in the file as dead, but waits for them to reconnect. Restarts do not
+//! extend `dead_retention`. A forced leave is not remembered. If a node was down during `force-leave`, and all
+//! other nodes have restarted before it returns, the member is reported as dead again, and the operator must repeat
+//! the command.
 
 use std::cell::RefCell;
 use std::cmp::Reverse;

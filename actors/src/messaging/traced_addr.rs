@@ -32,7 +32,9 @@ const MAX_MESSAGES_PER_POLL: usize = 256;
 /// `ResponseActFuture`. Other futures do not inherit the span, including those in an `AtomicResponse`, an
 /// `ActorResponse` or a `Response`: call `tracing::Instrument::in_current_span` on them.
 ///
-/// Messages to this address are not ordered relative to messages to the actor's plain `Addr`.
+/// actix cannot run code between a mailbox and a handler, so this address gives the actor a second mailbox, which
+/// enters the span. Messages to this address are therefore not ordered relative to messages to the actor's plain
+/// `Addr`.
 ///
 /// ```
 /// # use actix::prelude::*;

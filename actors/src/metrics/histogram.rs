@@ -123,6 +123,10 @@ impl<S: Scale> Buckets<S> {
 }
 
 /// A snapshot of a histogram. Values are in seconds or bytes.
+///
+/// The buckets range from 0.1 ms to 10 s for a single network exchange, from 50 ms to 300 s for detection, suspicion
+/// and spread times, and from 64 B to 64 MiB for sizes. The count and the sum are exact, but quantiles are only as
+/// precise as the buckets.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Histogram {

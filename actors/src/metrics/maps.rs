@@ -2,7 +2,8 @@
 
 use memberlist_protocol::membership::Name;
 
-/// The metrics of one shared map, set, cell or counter that is open on this node.
+/// The metrics of one shared map, set, cell or counter that is open on this node. They disappear when the map is
+/// closed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MapMetrics {
@@ -42,7 +43,8 @@ pub struct MapMetrics {
     pub is_save_failing: bool,
     /// The path of the file and the error, if the most recent attempt to save the map failed.
     pub save_error: Option<String>,
-    /// The number of entries that a session store has evicted without logging a user out.
+    /// The number of entries that a session store has evicted without logging a user out. These are revocations, and
+    /// sessions whose cookie never came back.
     pub evictions: u64,
     /// The number of sessions that a session store has evicted although they had been used and had not expired.
     pub evictions_in_use: u64,

@@ -73,11 +73,11 @@ drop_reasons! {
     StreamRevoked "streams" "stream_revoked"
     /// The peer on a stream does not use TLS.
     NoTls "streams" "no_tls"
-    /// The peer's certificate was rejected.
+    /// The peer's certificate was rejected. This includes a missing certificate.
     TlsCertificate "streams" "tls_certificate"
-    /// The peer ended a stream with a TLS alert.
+    /// The peer ended a stream with a TLS alert. The alert is usually about this node's certificate.
     TlsAlert "streams" "tls_alert"
-    /// A stream ended without a TLS `close_notify`.
+    /// A stream ended without a TLS `close_notify`. For example, the peer was killed.
     TlsCut "streams" "tls_cut"
     /// A stream had an invalid TLS handshake or record.
     TlsBroken "streams" "tls_broken"
@@ -91,7 +91,8 @@ drop_reasons! {
     HandlerLeaving "users" "handler_leaving"
     /// An application message did not decode as the type that its handler expects.
     Undecodable "users" "undecodable"
-    /// The response to a peer's request could not be sent.
+    /// The response to a peer's request could not be sent. It was too large or could not be encoded, it expired behind
+    /// other responses, or its caller had stopped reading.
     ResponseUnfit "users" "answer_lost"
     /// A peer's response was a duplicate, or arrived when this node was no longer waiting for it.
     ResponseUnheard "users" "answer_unheard"
@@ -103,13 +104,16 @@ drop_reasons! {
     SubscriberLagged "users" "subscriber_lagged"
     /// A message's handler panicked.
     Panicked "actors" "panicked"
-    /// A handler stopped while messages or events were still queued for it.
+    /// A handler stopped while messages or events were still queued for it. This also counts a handler that lost its
+    /// claim, and a message whose handler panicked.
     HandlerGone "users" "handler_gone"
-    /// A peer's request expired before its handler was free.
+    /// A peer's request expired before its handler was free. This includes a request that an overloaded handler
+    /// skipped.
     Expired "users" "expired"
     /// An application message on a stream was not delivered, or its outcome is unknown.
     Undelivered "outbox" "undelivered"
-    /// An application message was refused because its send queue was full, or because it was too large.
+    /// An application message was refused because its send queue was full, or because it was too large. This also
+    /// counts any other refusal of `send_all`, `SendTo` or `BroadcastMessage`.
     NotQueued "outbox" "not_queued"
     /// An application message was addressed to another node.
     NotForUs "users" "not_for_us"
@@ -119,12 +123,13 @@ drop_reasons! {
     QuestionLate "questions" "question_late"
     /// An application actor had stopped, or panicked while handling a request.
     QuestionFailed "questions" "question_failed"
-    /// A shared state was dropped because it exceeded its size limit, or because this node does not share
-    /// that state.
+    /// A shared state was dropped because it exceeded its size limit, or because this node does not share that state.
+    /// This also counts a write to a shared value that was too large, or whose budget was full.
     Unshared "users" "unshared"
     /// A peer's write to a shared map had a timestamp more than an hour in the future.
     DeferredWrite "users" "deferred_write"
-    /// A write to a shared map was received from a peer, but its TTL had already expired on this node.
+    /// A write to a shared map was received from a peer, but its TTL had already expired on this node. This also counts
+    /// an entry that was dropped from an old file.
     ExpiredWrite "users" "expired_write"
     /// The entries of a shared map were lost, because the map was not stored in a file and no other member
     /// had a copy. The loss occurs when the map is closed or when this node leaves.

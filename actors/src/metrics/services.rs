@@ -18,7 +18,8 @@ pub(super) const MAX_NAMES: usize = 256;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KeyedMetrics {
-    /// The number of slots (shards of the key space) that this node owns, by state: `open` or `waiting`.
+    /// The number of slots (shards of the key space) that this node owns, by state: `open`, or `waiting` for their
+    /// previous owner.
     pub slots: BTreeMap<&'static str, u64>,
     /// The number of keys that have an actor or pending requests, or a state that `keep_state` has saved.
     pub keys: u64,
@@ -27,6 +28,12 @@ pub struct KeyedMetrics {
     /// The number of actor states that would be lost if this node crashed.
     pub states: u64,
     /// Counters of keyed-actor events, such as starts, moves and panics, by kind of event.
+    ///
+    /// The events are `started`, `failed_start`, `panicked`, `moved`, `replaced`, `stopped_late`, `refused_request`
+    /// (including `NotHandled::Busy`), `overdue_request`, `register_error` (of the lease store), `lost_lease`,
+    /// `lost_host`, `refused_key`, `failed_save`, `lost_slot`, `restarted`, `evicted_state` (an untouched state, at a
+    /// limit), `unreadable_state`, `erased_fields` (a write dropped unknown fields) and `unsaved_stop`. The event
+    /// `lost_slot` means that both copies of a slot were gone.
     pub events: BTreeMap<&'static str, u64>,
     /// The number of lost actor states, by reason. The counts for `unconfirmed` and `unsaved` are upper bounds.
     pub lost_states: BTreeMap<&'static str, u64>,
@@ -37,7 +44,8 @@ pub struct KeyedMetrics {
     pub unprotected_states: u64,
     /// The number of states of which this node holds a backup.
     pub backups: u64,
-    /// The size of all states that `keep_state` has saved on this node, including backups.
+    /// The size of all states that `keep_state` has saved on this node, including backups. This is the size that
+    /// `max_state_bytes` limits.
     pub state_bytes: u64,
     /// The number of this node's slots that lost both copies within the lifetime of a state, here or at an earlier
     /// owner.
@@ -54,8 +62,9 @@ pub struct JobMetrics {
     pub events: BTreeMap<&'static str, u64>,
 }
 
-/// The metrics of one scheduled job on one node. The times are read from the job's replicated record, so
-/// every replica reports them. The counters include only events that happened on this node.
+/// The metrics of one scheduled job on one node. The times are read from the job's replicated record, so every replica
+/// reports them. The counters include only events that happened on this node. A time or duration is not exported while
+/// it is unknown.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ScheduleMetrics {

@@ -1,7 +1,7 @@
 //! The table of metrics. Each row defines a counter, a field of [`Metrics`], an entry of [`TABLE`] and a
 //! sample.
 //!
-//! To add a metric, add a row here and in `docs/metrics.md`, and update the counter through `core.counters`.
+//! To add a metric, add a row here and in `docs/reference/metrics.md`, and update the counter through `core.counters`.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -96,8 +96,10 @@ macro_rules! metrics_table {
         ///
         /// [`Metrics::samples`] returns the same values under their exported names, which match HashiCorp's
         /// memberlist where it has an equivalent metric.
-        /// [docs/metrics.md](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/metrics.md)
-        /// defines each metric.
+        /// [docs/reference/metrics.md](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/reference/metrics.md)
+        /// lists those names.
+        ///
+        /// The number of label values is bounded, so unknown senders cannot create unlimited time series.
         #[derive(Clone, Debug, Default)]
         #[non_exhaustive]
         pub struct Metrics {
@@ -170,7 +172,7 @@ metrics_table! {
     /// The number of accepted "alive" messages, which report that a member has joined, returned or changed.
     /// This also counts the times that this node refuted an "alive" message about itself.
     alive_messages: u64 = msg_alive { Counter "memberlist_msg_alive" "" [] "alive messages accepted" }
-    /// The number of times that a member became suspect.
+    /// The number of times that a member became suspect. Confirmations of an existing suspicion are not counted.
     suspect_messages: u64 = msg_suspect { Counter "memberlist_msg_suspect" "" [] "suspicions started" }
     /// Members that were declared dead or left, including this node.
     dead_messages: u64 = msg_dead { Counter "memberlist_msg_dead" "" [] "members that were declared dead or left" }
@@ -186,11 +188,12 @@ metrics_table! {
     probe_time: Histogram = probe: Buckets<ShortTimes> {
         Histogram "memberlist_probeNode" "seconds" [] "duration of a probe round"
     }
-    /// Time taken to pack one round of gossip and hand it to the network.
+    /// Time taken to pack one round of gossip and hand it to the network. Rounds without updates are not counted.
     gossip_time: Histogram = gossip: Buckets<ShortTimes> {
         Histogram "memberlist_gossip" "seconds" [] "duration of a gossip tick"
     }
-    /// Duration of an outgoing push/pull, until the peer's state is merged.
+    /// Duration of an outgoing push/pull, until the peer's state is merged. A refused state counts too, but an
+    /// unanswered attempt does not.
     push_pull_time: Histogram = push_pull: Buckets<ShortTimes> {
         Histogram "memberlist_pushPullNode" "seconds" [] "duration of an outgoing push/pull"
     }
@@ -200,19 +203,21 @@ metrics_table! {
     states_dialled: u64 = states_dialled {
         Counter "memberlist_tcp_connect" "" [] "streams dialled for a push/pull"
     }
-    /// Bytes sent on streams.
+    /// Bytes sent on streams. This includes the framing.
     stream_bytes_sent: u64 = stream_bytes_sent {
         Counter "memberlist_tcp_sent" "bytes" [] "bytes sent on streams"
     }
     /// Bytes sent in datagrams.
     bytes_sent: u64 = bytes_sent { Counter "memberlist_udp_sent" "bytes" [] "bytes sent in datagrams" }
-    /// Bytes received in datagrams.
+    /// Bytes received in datagrams. This includes invalid datagrams.
     bytes_received: u64 = bytes_received {
         Counter "memberlist_udp_received" "bytes" [] "bytes received in datagrams"
     }
-    /// Size of this node's full state when it was last sent to a peer, in bytes.
+    /// Size of this node's full state when it was last sent to a peer, in bytes. Initially, this is the size of the
+    /// node's own record.
     state_size: u64 = size_local { Gauge "memberlist_size_local" "bytes" [] "size of this node's full state" }
-    /// Sizes of the full states received from peers, in bytes.
+    /// Sizes of the full states received from peers, in bytes. Each of the two steps of a delta exchange counts as a
+    /// state too.
     remote_state_size: Histogram = size_remote: Buckets<ByteSizes> {
         Histogram "memberlist_size_remote" "bytes" [] "size of peers' full states"
     }
@@ -222,6 +227,11 @@ metrics_table! {
     }
     /// Gauges that report which members are in a state such as dead or flapping, keyed by state and member
     /// name. A gauge is 1 while the member is in that state, and 0 afterwards.
+    ///
+    /// A node lists at most 32 members as `flapping`, and the 32 most recent deaths as `dead` or `dead_together`. The
+    /// latter state means that at least three members died, each within 10 s of the previous one. A member on probation
+    /// is `flapping` instead. `refused` and `duplicate_name` last for 30 s after the latest refusal. A node that cannot
+    /// join because of its key, label or version also reports itself as `refused`.
     member_states: BTreeMap<&'static str, BTreeMap<Name, u64>> {
         Gauge "memberlist_member_state" "" ["state", "member"] "1 while the member is in the given state"
     }
@@ -237,7 +247,7 @@ metrics_table! {
 
     // Streams, links and packets.
 
-    /// Bytes received on streams.
+    /// Bytes received on streams. Only complete frames count.
     stream_bytes_received: u64 = stream_bytes_received {
         Counter "memberlist_tcp_received" "bytes" [] "bytes received on streams"
     }
@@ -253,7 +263,7 @@ metrics_table! {
     links_open: u64 = links_open {
         Gauge "memberlist_links_open" "" [] "open inbound link connections"
     }
-    /// Outbound link connections closed.
+    /// Outbound link connections closed. This includes idle connections.
     links_down: u64 = links_down {
         Counter "memberlist_links_down" "" [] "outbound link connections closed"
     }
@@ -261,9 +271,10 @@ metrics_table! {
     links_lent: u64 = links_lent {
         Counter "memberlist_links_lent" "" [] "moves of a busy link connection to an application thread"
     }
-    /// Peers to which this node has a link.
+    /// Peers to which this node has a link. The link need not be connected.
     links: u64 { Gauge "memberlist_links" "" [] "peers with a link" }
-    /// Bytes of application messages queued for peers, excluding broadcasts.
+    /// Bytes of application messages queued for peers, excluding broadcasts. This includes messages that are sent but
+    /// unacknowledged.
     links_queued_bytes: u64 {
         Gauge "memberlist_links_queued_bytes" "bytes" [] "bytes of application messages queued for peers"
     }
@@ -277,7 +288,8 @@ metrics_table! {
         Counter "memberlist_lane_received_bytes" "bytes" ["lane"] "bytes received over links"
         Counter "memberlist_lane_refused" "" ["lane"] "messages received over links that no handler accepted"
     }
-    /// Inbound and outbound streams that are currently open.
+    /// Inbound and outbound streams that are currently open. Links and packet streams are not counted. The value is
+    /// updated whenever the `Transport` actor runs.
     streams_open: u64 = streams_open { Gauge "memberlist_streams_open" "" [] "open streams" }
     /// Packet streams that are currently open.
     packet_streams: u64 = packet_streams { Gauge "memberlist_packet_streams" "" [] "open packet streams" }
@@ -317,7 +329,8 @@ metrics_table! {
     broadcasts_relayed: u64 = broadcasts_relayed {
         Counter "memberlist_broadcasts_relayed" "" [] "broadcasts relayed for peers"
     }
-    /// Broadcasts that fell back to gossip because the relay rate limit was reached.
+    /// Broadcasts that fell back to gossip because the relay rate limit was reached. That limit is 2,000 broadcasts per
+    /// second.
     broadcasts_held_back: u64 = broadcasts_held_back {
         Counter "memberlist_broadcasts_held_back" "" [] "broadcasts gossiped because the relay rate limit was reached"
     }
@@ -341,8 +354,8 @@ metrics_table! {
     /// The number of suspicions that each node was the first to raise, by node name. The map may include this
     /// node, and holds at most 32 names.
     accusers: BTreeMap<Name, u64> {}
-    /// Suspicions that are not counted in `accusers`, because a non-member raised them or because `accusers`
-    /// is full.
+    /// Suspicions that are not counted in `accusers`, because a non-member raised them or because `accusers` is full.
+    /// They are exported with the label value `other`.
     other_accusers: u64 {}
     { Counter "memberlist_accusations" "" ["accuser"] "suspicions by the node that first raised them" }
         = (&metrics.accusers, vec![(OTHER, metrics.other_accusers)]);
@@ -363,7 +376,8 @@ metrics_table! {
     { Histogram "memberlist_probe_seconds" "seconds" [] "duration of a probe round" } = metrics.probe_time;
     { Histogram "memberlist_push_pull_seconds" "seconds" [] "duration of an outgoing push/pull" }
         = metrics.push_pull_time;
-    /// Time from the start of this node's failed probe until the member was declared dead.
+    /// Time from the start of this node's failed probe until the member was declared dead. The member may have failed
+    /// up to one round of probes earlier.
     detection_time: Histogram = detection: Buckets<LongTimes> {
         Histogram "memberlist_detection_seconds" "seconds" [] "time from a failed probe until the member is declared dead"
     }
@@ -371,8 +385,8 @@ metrics_table! {
     suspicion_time: BTreeMap<&'static str, Histogram> {
         Histogram "memberlist_suspicion_seconds" "seconds" ["outcome"] "duration of a suspicion"
     }
-    /// Time from queueing a broadcast until this node transmits it for the last time. The key is `news` for
-    /// membership updates, and `user` for application broadcasts.
+    /// Time from queueing a broadcast until this node transmits it for the last time. The key is `news` for membership
+    /// updates, and `user` for application broadcasts. Arrival is not measured, because the clocks of hosts differ.
     spread_time: BTreeMap<&'static str, Histogram> {
         Histogram "memberlist_spread_seconds" "seconds" ["kind"] "time from queueing a broadcast to its last transmission"
     }
@@ -380,6 +394,11 @@ metrics_table! {
     // Drops, inboxes and restarts.
 
     /// Packets, messages, streams and events that were dropped, by reason.
+    ///
+    /// The exported label `queue` shows where an item was dropped: `wire` for incoming data that could not be decoded
+    /// or accepted, `members` for membership updates, `probes` for pings and their responses, `users` for application
+    /// messages, events and shared state, `outbox` for outgoing application messages, and `questions` for requests from
+    /// the node to the application. The other values name a part of the node.
     dropped: BTreeMap<&'static str, u64> {}
     { Counter "memberlist_dropped" "" ["queue", "reason"] "dropped packets, messages, streams and events" }
         = drops_by_queue(metrics);
@@ -392,7 +411,7 @@ metrics_table! {
         Counter "memberlist_inbox_refused" "" ["actor"] "commands refused because an inbox was full"
         Gauge "memberlist_inbox_waiting" "" ["actor"] "messages waiting in an inbox"
     }
-    /// Restarts after panics, by actor.
+    /// Restarts after panics, by actor. Background tasks are counted too.
     restarts: BTreeMap<&'static str, u64> {
         Counter "memberlist_restarts" "" ["actor"] "restarts after panics"
     }
@@ -426,7 +445,8 @@ metrics_table! {
     rejoin_saves: u64 = rejoin_saves {
         Counter "memberlist_rejoin_saves" "" [] "successful writes of the rejoin file"
     }
-    /// Times that the rejoin file could not be read, used or written.
+    /// Times that the rejoin file could not be read, used or written. A file is unusable if it is corrupt or outdated,
+    /// or belongs to another cluster.
     rejoin_failures: u64 = rejoin_failures {
         Counter "memberlist_rejoin_failures" "" [] "failures to read, use or write the rejoin file"
     }
@@ -450,8 +470,8 @@ metrics_table! {
 
     /// Times that one of the node's internal handlers stalled.
     stalls: u64 = stalls { Counter "memberlist_stalls" "" [] "stalls of the node's internal handlers" }
-    /// The longest time in the last minute for which one actor or task of the node kept the node's thread. Zero if
-    /// none kept it for a millisecond.
+    /// The longest time in the last minute for which one actor or task of the node kept the node's thread. Zero if none
+    /// kept it for a millisecond. This includes time without a CPU.
     longest_stall: Duration {
         Gauge "memberlist_longest_stall_seconds" "seconds" [] "longest stall of the node's thread in the last minute"
     }

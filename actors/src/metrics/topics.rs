@@ -11,7 +11,8 @@ use memberlist_protocol::membership::Name;
 use super::accusers::OTHER;
 use super::services::MAX_NAMES;
 
-/// The metrics of all topics with the same message type, on one node.
+/// The metrics of all topics with the same message type, on one node. After the first 256 types, further types share
+/// the name `other`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TopicMetrics {

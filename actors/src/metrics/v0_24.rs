@@ -19,13 +19,14 @@ declare_facade!(Version24, metrics);
 /// The count, sum and buckets of each exported histogram match the node's. The node does not store individual
 /// values, so the reporter records substitute values that fall into the same buckets. If an exporter needs
 /// bucket bounds, pass it the result of [`histograms`](super::histograms).
-/// [docs/metrics.md](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/metrics.md#prometheus)
+/// [docs/reference/metrics.md](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/reference/metrics.md#prometheus)
 /// has an example for Prometheus.
 #[derive(Debug)]
 pub struct Reporter(FacadeReporter<Version24>);
 
 impl Reporter {
-    /// Creates a reporter that adds `labels` to every metric. Nodes in the same process need distinct labels.
+    /// Creates a reporter that adds `labels` to every metric. Nodes in the same process need distinct labels. Counters
+    /// start at 0 with each node, so give a node that restarts in the same process a new label value.
     pub fn new(labels: &[(&str, &str)]) -> Self {
         Self(FacadeReporter::new(labels))
     }

@@ -1,7 +1,7 @@
 //! Exports metrics to version 0.25 of the `metrics` facade, which `metrics-exporter-prometheus` 0.19 reads.
 //!
 //! An exporter for version 0.24 receives nothing from this module, and needs the feature `metrics` instead.
-//! [docs/metrics.md](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/metrics.md#prometheus)
+//! [docs/reference/metrics.md](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/reference/metrics.md#prometheus)
 //! has an example for Prometheus.
 
 use super::facade::{self, Text, declare_facade};
@@ -28,7 +28,8 @@ pub struct Reporter(FacadeReporter<Version25>);
 
 impl Reporter {
     /// Creates a reporter that adds `labels` to every metric. Nodes in the same process need distinct labels, whose
-    /// keys must not clash with a metric's own label keys.
+    /// keys must not clash with a metric's own label keys. Counters start at 0 with each node, so give a node that
+    /// restarts in the same process a new label value.
     pub fn new(labels: &[(&str, &str)]) -> Self {
         Self(FacadeReporter::new(labels))
     }

@@ -3,6 +3,62 @@
 //! A node does not use sockets directly. It binds an [`Endpoint`] on a [`Network`], and sends and receives
 //! through that endpoint. [`SystemNetwork`] uses UDP and TCP. The `testing` feature adds an in-memory
 //! network.
+//!
+//! # Resource limits
+//!
+//! A node limits the resources that traffic from the network can use. The metric `memberlist_dropped` counts each
+//! violation under the reason in parentheses. These limits are settings of [`Config`](crate::Config), which has
+//! their defaults:
+//!
+//! - `max_stranger_answers`: answers to pings from non-members (`too_many_strangers`).
+//! - `max_relays` and `max_relays_per_source`: indirect pings (`too_many_relays`, `too_many_relays_of_source`).
+//! - `max_streams`: uploads, and separately all other connections except links and packet streams
+//!   (`too_many_streams`).
+//! - `max_streams_per_source`: connections from one address (`too_many_streams_of_source`).
+//! - `tcp_timeout`: the duration of each step on a connection, which is extended for a large message. While other
+//!   connections are queued, a connection may be idle for 1/40 of that time (`stream_timeout`).
+//! - `max_state_size` and `max_message_size`: the size of a push/pull state and of a message (`too_long`).
+//! - `max_state_size` again: the memory for push/pull responses in flight, beyond 64 KiB per response. A response
+//!   waits for memory for at most half of `tcp_timeout` (`too_many_states`).
+//! - `max_members`: the member table (`table_full`).
+//! - `max_incarnation_step`: the increase of an incarnation in one step (`incarnation_step`).
+//!
+//! These limits are fixed:
+//!
+//! - The response to a datagram from a non-member is no larger than that datagram, and goes to its source address.
+//!   Reflection attacks therefore have little effect, even without a key (`too_much_asked`).
+//! - Up to 16,384 responses wait for room in one caller's queue, or 128 MiB if the caller has read nothing for 1 s
+//!   (`answer_lost`).
+//! - A node has up to 256 dialled and 512 accepted packet streams (`too_many_packet_streams`).
+//! - A packet stream queues 64 KiB, plus 64 more packets (`packet_stream_full`).
+//! - Decompressed data is at most 128 times as large as the compressed data (`compressed`).
+//!
+//! The memory for incoming data is four times the largest state or message, which is 80 MiB by default. One address
+//! can use half of it, although its established links can exceed that. A quarter goes to one large message at a
+//! time, so that partly read messages cannot block each other. When the memory is exhausted, a read waits until it
+//! times out (`stream_timeout`). The limits per address do not apply to connections from loopback.
+//!
+//! If datagrams arrive faster than the node can read them, the kernel drops some of them, including those from
+//! members. Probes then fall back to TCP. If you expect such floods, raise the host's `net.core.rmem_max`.
+//!
+//! # Firewalls and proxies
+//!
+//! A firewall that blocks UDP and rejects TCP with a reset makes a live member look like a crashed process. The
+//! member is then declared dead almost immediately in a cluster of at least four members with the `lan` preset,
+//! three with `local`, or six with `wan`. In smaller clusters, and in TCP-only mode, resets alone do not speed up a
+//! death. Fast detection of crashes requires `count_refusals` and TCP pings, which are on by default.
+//!
+//! If a node recognises a proxy, `memberlist doctor` prints a hint, and `memberlist_proxied_streams` is above zero.
+//! Behind a proxy, detecting a crash takes one more ping timeout.
+//!
+//! - A sidecar can restart without causing a death, because the member still answers over UDP.
+//! - Docker forwards some traffic through `docker-proxy`, such as traffic from another Docker network on the same
+//!   host. That proxy also carries UDP, so a member survives its restart only if all members are behind proxies, or
+//!   if the cluster has two or three members.
+//! - NAT that randomizes source ports counts as a proxy, unless it translates to the member's advertised IP
+//!   address. Crashes behind such a NAT are detected after `frozen_host_limit`.
+//! - Without a key, the node trusts traffic from a member's address. A proxy hides that address, so `doctor`
+//!   reports `unverified`.
 
 use std::future::Future;
 use std::io;
@@ -278,7 +334,12 @@ pub trait Endpoint: Send + Sync + 'static {
     /// Returns whether this endpoint's streams are as fast on any actix arbiter as on the node's thread. If
     /// so, the node runs a busy link on the application thread that uses the link.
     ///
-    /// A wrapper should forward the call to the inner endpoint. The default implementation returns false.
+    /// A wrapper should forward the call to the inner endpoint. The default implementation returns false. The system's
+    /// sockets return true only on Unix.
+    ///
+    /// A connection moves if one arbiter sends or handles about nine out of ten of its messages. Only messages of up to
+    /// 4 KiB count. A topic's messages count only while all of the topic's subscribers run on the arbiter that first
+    /// subscribed, and keep up.
     fn has_movable_streams(&self) -> bool {
         false
     }

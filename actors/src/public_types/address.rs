@@ -18,8 +18,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// [`Cluster::resolve`](crate::Cluster::resolve). An address does not keep its actor running.
 ///
 /// An address is serialized as one string, which contains 56 random bits. Any member that has the string can send to
-/// the actor, so `Debug` shows only the node. Every string can be deserialized, and a changed or invented
-/// address behaves like an address that has ended.
+/// the actor, so `Debug` shows only the node, and the log never shows the string. Every string can be deserialized, and
+/// a changed or invented address behaves like an address that has ended.
 #[doc(alias = "ActorRef", alias = "pid")]
 pub struct Address<M> {
     /// Has the form `<handler number>.<node instance>@<node name>`. Both numbers have 16 hexadecimal digits.

@@ -229,7 +229,7 @@ pub enum SendError {
     #[error("{0} is outside the networks in cidrs_allowed")]
     NotAllowed(SocketAddr),
     /// The cluster uses HashiCorp's [wire protocol](crate::Wire), which does not support typed messages.
-    /// Contains the message's `KIND`. See `docs/from-memberlist.md` for sending untyped bytes.
+    /// Contains the message's `KIND`. See `docs/reference/from-memberlist.md` for sending untyped bytes.
     #[error("cannot send the typed message {0} over HashiCorp's wire protocol; send bytes instead")]
     Untyped(&'static str),
     /// The peer is no longer a member: it has left, died or restarted.

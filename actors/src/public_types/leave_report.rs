@@ -8,7 +8,8 @@ pub struct LeaveReport {
     pub announced: bool,
     /// The number of outgoing messages that were delivered while the node was leaving.
     pub drained: u64,
-    /// The number of outgoing messages and uploads that were abandoned.
+    /// The number of outgoing messages and uploads that were abandoned. The number includes the backlogs of remote
+    /// `Recipient`s.
     pub discarded: u64,
     /// The number of incoming messages and uploads that this node had accepted, and that the application's handlers
     /// had not finished when the leave ended. They are lost if the process exits now. The number includes the messages
@@ -21,12 +22,15 @@ pub struct LeaveReport {
     /// - The timeout expires.
     /// - The new owner cannot decode the state.
     ///
-    /// The number is an upper bound if `uncertain_states` is not zero.
+    /// The number is an upper bound if `uncertain_states` is not zero. Two leaving hosts may count the same state. A
+    /// state that expires or is deleted is not counted as lost.
     pub lost_states: u64,
     /// How many of the `lost_states` may have survived. A state is counted here in these cases:
     ///
     /// - No remaining node has confirmed that it has a copy.
     /// - An actor with `back_up_every` has responded since its last save, and may have changed its state.
+    ///
+    /// These cases are the reasons `unconfirmed` and `unsaved` of the metric `memberlist_keyed_lost_states`.
     pub uncertain_states: u64,
     /// The names of the shared maps, sets, cells and counters whose entries will be lost when this node
     /// stops. A shared value is listed if both of these conditions are true:

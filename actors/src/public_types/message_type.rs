@@ -65,6 +65,9 @@ const MAX_LISTED_CHANGES: usize = 5;
 /// types and the field that differs, and `memberlist doctor` reports them. If a change is accepted with a
 /// warning, the receiver logs the warning.
 ///
+/// The same check covers topics and shared values. The receiver counts each value that it drops in
+/// `memberlist_dropped{reason="undecodable"}`.
+///
 /// For `ask`, the result type is also compared before the handler runs. Any added or removed field in the
 /// result is rejected, even inside a `Result`, an `Option` or another enum. A new last variant or a wider
 /// integer is accepted. Upgrade all callers before a handler returns such a value, because an older caller
@@ -74,7 +77,7 @@ const MAX_LISTED_CHANGES: usize = 5;
 /// Some data is not covered by the type check, and can be decoded incorrectly if its type changes. Use a new
 /// `KIND` or JSON when you change the type of any of the following:
 ///
-/// - values exchanged with older releases of this library, as `docs/upgrading.md` in the repository
+/// - values exchanged with older releases of this library, as "Type checks" in the repository's `CHANGELOG.md`
 ///   describes;
 /// - `Shared<T>` with the HashiCorp wire protocol;
 /// - casts, broadcasts and `Shared<T>` updates whose `KIND` or `KEY` is longer than 58 bytes;

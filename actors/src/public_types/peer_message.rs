@@ -82,6 +82,9 @@ pub trait PeerMessage:
     /// Two types on the same node must not share a `KIND`. If they do, `ClusterBuilder::start` or
     /// `Services::register` fails. `Cluster::serve` instead keeps the type that was registered first, and
     /// logs both of the conflicting types.
+    ///
+    /// A derived `KIND` has no module, so `files::Delete` and `users::Delete` in one package need explicit kinds.
+    /// Otherwise one handler can receive both. For JSON types, the receiver then logs one warning with both paths.
     const KIND: &'static str;
 
     /// The priority class of the message; see [`Lane`]. The default is `Ordered`.
@@ -92,6 +95,10 @@ pub trait PeerMessage:
     ///
     /// Changing the constant requires a new [`KIND`](Self::KIND). It has no effect where the type is a field or
     /// the result of another message, or a value of a shared map.
+    ///
+    /// Fields are checked only when a value is decoded. A message with an unknown variant, or without a required field,
+    /// fails with `NotSent::Never(Undecodable)`, and the receiver logs the cause. Such a result fails with
+    /// `AskError::Reply` after the handler has run.
     ///
     /// The type check cannot detect a change of the constant in a struct whose only field is a `Json`. If a
     /// whole message and its whole result are already wrapped, the attribute can replace both wrappers

@@ -5,12 +5,15 @@ use memberlist_protocol::trace_context::TraceContext;
 use tracing::Span;
 
 /// Converts between `tracing` spans and the [`TraceContext`] that messages carry. Install it with
-/// [`ClusterBuilder::trace_hook`](crate::ClusterBuilder::trace_hook). The manual's page `docs/tracing.md` has
+/// [`ClusterBuilder::trace_hook`](crate::ClusterBuilder::trace_hook). The manual's page `docs/operations/tracing.md` has
 /// an implementation for OpenTelemetry.
 ///
 /// Keyed actors and handlers created with [`handler_fn`](crate::handler_fn) run inside the span of the
 /// message that they handle. An ordinary actor does so only if it is addressed through a
 /// [`TracedAddr`](crate::TracedAddr).
+///
+/// A request to a keyed actor has one span for each attempt that reaches a host. Starting an actor and handing off its
+/// state are not part of any request's trace. Retained messages that a topic replays to a new subscriber have no span.
 ///
 /// Neither method may block. If a method panics, the node logs the panic and delivers the message without a
 /// trace.
@@ -52,7 +55,8 @@ pub struct IncomingTrace<'a> {
 pub enum SpanRelation {
     /// The span continues the sender's trace.
     Child,
-    /// The handler's span starts a new trace, and has a link to the sender's span.
+    /// The handler's span starts a new trace, and has a link to the sender's span. The receiver's sampler decides
+    /// whether to sample the new trace.
     ///
     /// Topic messages use this relation if the sender's trace is sampled. Otherwise they use `Child`, because
     /// starting a new trace would discard the sampling decision.

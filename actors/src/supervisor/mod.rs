@@ -15,7 +15,7 @@
 //!
 //! Each instance has actix's usual life cycle, so it initializes itself in `Actor::started`. Spawn futures through the
 //! context or with [`Supervisor::spawn`], because the supervisor cannot detect a panic in a plain `actix_rt::spawn`
-//! task or in a `ResponseFuture`.
+//! task or in a `ResponseFuture`. A panic in a `ResponseFuture` fails only its own message, and causes no restart.
 //!
 //! ```
 //! use actix::prelude::*;
@@ -64,6 +64,108 @@
 //! - The actor outlives its last [`Addr`]. An actor for one connection or one job must call `ctx.stop()`.
 //! - After a `ctx.wait`, notifications, timers and streams can take their turn earlier or later. For example, they can
 //!   precede the next message.
+//! - An actor handles nothing during the delay before its restart.
+//!
+//! # The components of the libraries
+//! This section lists what happens when a component of the libraries panics. A component runs on the node's thread,
+//! unless another place is given. Names in parentheses appear in the reports, of which there are two kinds:
+//!
+//! - A *restart report* is an error in the log, a [`NodeEvent::Restarted`](crate::NodeEvent::Restarted), and an
+//!   increment of `memberlist_restarts`. In that metric, each main actor has its own value for the label `actor`, and
+//!   all other components share the value `Background`.
+//! - A *task report* is an error in the log that ends in `task panicked`, and an increment of `memberlist_dropped` with
+//!   the reason `panicked`.
+//!
+//! ## The main actors
+//! `NodeState`, `BroadcastQueue`, `FailureDetector`, `Transport`, `Delegates`, `Replicator`, `Node` and each peer's
+//! `PeerLink` are restarted with a restart report, according to the `restarts` settings. If they panic too often, or if
+//! their supervisor panics, the node stops with `NodeEvent::GaveUp`. A panic of the node's thread, or of the task that
+//! waits for the node to stop, is logged and stops the node with `NodeEvent::Stopped`. A `GracefulShutdown` then stops
+//! its server and returns an error. Any other application keeps running, and should exit or start a new node.
+//!
+//! Mailboxes, subscriptions, handlers, the member list, shared map entries and registry entries survive a restart. For
+//! the message that the component was processing, these rules apply:
+//!
+//! - A registration such as `serve`, `subscribe` or `share` is retried before any later registration. So is the
+//!   cancellation of a `Subscription`. Only the last step, which inserts the handler and starts its task, cannot be
+//!   retried.
+//! - A call that waits for a result, such as `set_tags`, `join` or `ping`, completes or returns an error. A `leave`
+//!   repeats the step that was lost.
+//! - Any other message is lost, and is counted in `memberlist_dropped` with the reason `panicked`.
+//!
+//! ## The node's other components
+//! These components are restarted with a restart report, and with the delays of the main actors. They are restarted any
+//! number of times, even if `restarts.enabled` is off, and their panics never stop the node:
+//!
+//! - the task of each seed source (`seeds`), and the watchers of the address and the certificate (`address`,
+//!   `certificate`);
+//! - the writers of the rejoin file and of the log summaries (`rejoin file`, `logs`);
+//! - the task that shows whether the node's thread is running (`pulse`);
+//! - the actor of a `Shared` value (`shared value`), on its own thread or on the arbiter that the node was given;
+//! - the task behind the `Recipient`s of a peer, a name or an address (`recipient`);
+//! - the task that polls a peer for `Remote::ended` (`ended`).
+//!
+//! These components cause a task report:
+//!
+//! - A shared map's search, pull, push or save (`replication`), `flush`, `close` or `hand-over` is retried.
+//! - A link reconnects after a panic of its connection, which may run on the arbiter that uses it.
+//! - A packet stream loses its queued packets, and the next packet opens a new stream.
+//! - A single join, push/pull, ping, upload or accepted stream fails, and its caller gets an error.
+//! - The task that delivers to a handler or subscriber (`pump`), which may run on the handler's thread, stops
+//!   delivering. Senders get an error.
+//! - A timer of a handler on another thread (`deadlines`, `blocked`) stops. The process's timer thread continues.
+//! - An application's task that was spawned on the node stops.
+//!
+//! A call of a `handler_fn` runs on the caller's runtime. Its panic loses that message, with `AskError::HandlerGone`.
+//! The remaining components have their own threads:
+//!
+//! - A call of a seed source, a rejoin file, a map file, a keyring file or a name lookup fails, with a log line or an
+//!   error for its caller.
+//! - A readiness check counts as failed, is logged, and is polled again after 10 s.
+//! - The process's watchdog logs the panic and continues.
+//! - The signal watcher, the stand-in for the actix system while actix-web stops, and the release of a large collection
+//!   end, and only the panic hook reports that. No result depends on the release, and the other two run no application
+//!   code. While the signal watcher starts, `GracefulShutdown::on_signal` also returns an error.
+//!
+//! ## `actix-memberlist-services`
+//! - The registry actor, with its broadcast task, is restarted any number of times after at most 1 s, with a log line.
+//!   If its supervisor panics, the registry stops, with a log line and `ServicesError::Stopped`.
+//! - The upkeep tasks (`topics`, `rate limiter`, `session store`) are restarted with a restart report.
+//! - The task that brings a topic subscriber up to date starts again within a second, with a task report.
+//! - The task that passes a topic's messages to many subscribers, which may run on their thread, is replaced. Only the
+//!   panic hook reports that.
+//! - A host of keyed actors, or of a fenced singleton or job, runs on the application's arbiter. On plain tokio, it
+//!   runs on its own thread, or in the task of the singleton or job. It is restarted after a panic, and after its
+//!   thread hangs. The delay doubles from 100 ms up to 10 s, and only the states of `keep_state` survive. The log and
+//!   `KeyedStats::restarts` report the restart.
+//! - A keyed actor is dropped, and the next request for its key starts a new actor. A worker thread of
+//!   `keyed_on_threads`, which outlives the application's actix system, is replaced if it stops, and its actors are
+//!   dropped. The log and `KeyedStats::panics` report both.
+//! - The store of `keep_state` logs the panic and keeps running. The request fails and is repeated.
+//! - After a panic of a `while_claimed` singleton, which runs in the caller's task, the node returns to standby. The
+//!   delay doubles from 1 s up to a minute. The log and `memberlist_job_events` report the panic.
+//! - A run of a scheduled job is retried with backoff, logged, and counted in `memberlist_schedule_failures`. If the
+//!   job's own task panics, it is restarted with a log line, and the node returns to standby. That delay doubles from
+//!   200 ms up to a minute. Both run on the application's arbiter, or on the thread of `start_on_thread`.
+//! - An operator's job command is lost, and returns an error.
+//! - These tasks end with a task report: that of `Services::watch`, a host's watchdog, a wait for a claim, whose caller
+//!   gets an error, and the move of a `stand_by` claim, whose name then stays until its node leaves.
+//!
+//! ## `actix-memberlist-admin`
+//! - The socket and the HTTP server of `AdminServer` have their own threads, and are restarted with a log line.
+//! - An answer to a survey of the application's data is lost, and the member is listed as missing. It is computed on
+//!   the arbiter that created the `Admin`, or on its own thread on plain tokio.
+//!
+//! ## `actix-memberlist-raft`
+//! These components run on the voter's thread, and log their panics:
+//!
+//! - The voter, with openraft's tasks and the disk writer, has `Role::Failed`, and is restarted from its file. The
+//!   delay doubles from 1 s up to 30 s.
+//! - The voter's message handler is restarted any number of times, after at most 1 s.
+//! - If the voter's supervisor panics, the voter stops, and has `Role::Silent`.
+//!
+//! `KubernetesLeaseStore` and `PostgresLeaseStore` have no tasks, because the calls that use a connection poll it. If
+//! the password function panics, the calls that wait for that connection fail.
 
 use std::future::{Future, poll_fn};
 use std::ops::ControlFlow;

@@ -111,7 +111,8 @@ impl ClusterData {
     }
 
     /// Deletes the kept state of `key` in the group `name`, even if the state is unreadable, and stops its actor.
-    /// Returns whether the key had a state.
+    /// Returns whether the key had a state, which the route and the CLI report in the JSON field `deleted`. The key's
+    /// host must use `keep_state`.
     ///
     /// # Errors
     /// Returns the errors of [`owner_of`](Self::owner_of), [`DataError::Refused`] if the key's host did not execute the

@@ -110,7 +110,8 @@ impl ClusterData {
         wait_for_confirmation(&*map, counts).await
     }
 
-    /// Returns all entries as a JSON object, which [`import`](Self::import) can restore.
+    /// Returns all entries as a JSON object, which [`import`](Self::import) can restore. The values have only the
+    /// fields that this node's release knows.
     ///
     /// # Errors
     /// Returns the errors of [`entries`](Self::entries).
@@ -125,6 +126,10 @@ impl ClusterData {
     /// Writes the entries of an exported file to all holders. The whole file is checked first, so a file that is
     /// damaged, mistyped or too large changes nothing. Readers see the entries change one by one.
     ///
+    /// An unknown field or a repeated key makes a file unusable too. If the application fills the map in the meantime,
+    /// or the node begins to leave, the import stops and reports how far it came. The TTL of each imported entry
+    /// restarts, even if its value is unchanged.
+    ///
     /// # Errors
     /// Returns a [`DataError`] if the map is unavailable or the change is not confirmed. The error for an
     /// unusable file names the line.
@@ -135,7 +140,8 @@ impl ClusterData {
         wait_for_confirmation(&*map, counts).await
     }
 
-    /// Checks a file and counts its changes like [`import`](Self::import), but changes nothing.
+    /// Checks a file and counts its changes like [`import`](Self::import), but changes nothing. The number of values
+    /// that would change is `written` minus `unchanged`.
     ///
     /// # Errors
     /// Returns a [`DataError`] if the map is unavailable or the file is unusable.

@@ -34,7 +34,8 @@ impl ClusterData {
         is_exposed_by_name
     }
 
-    /// Returns what `key` has left, without counting a request. An unknown key has its whole burst.
+    /// Returns what `key` has left, without counting a request. An unknown key has its whole burst. A limiter stores
+    /// only hashes, so it cannot list its keys.
     ///
     /// # Errors
     /// Returns a [`DataError`] if the limiter is not exposed, or if the key's owner does not respond in two seconds.

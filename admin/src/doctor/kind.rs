@@ -35,7 +35,7 @@ pub(crate) enum Kind {
     Probation,
     /// A member keeps failing and recovering, but is not excluded by flap damping.
     Flapping,
-    /// The process of the reporting node was paused.
+    /// The process of the reporting node was paused. The pause lasted at least 3 s, and occurred in the last 45 s.
     Paused,
     /// Some members did not respond when they were asked for their status reports.
     Silent,
@@ -63,11 +63,13 @@ pub(crate) enum Kind {
     Panics,
     /// The reporting node rejects a peer's traffic, for example because the peer uses a different key.
     Refused,
-    /// A second node tries to join under the name of a live member.
+    /// A second node tries to join under the name of a live member. If it joined during a partition, the members that
+    /// admitted it keep it until it stops.
     DuplicateName,
     /// The reporting node's TLS certificate has expired, expires soon, or is not valid yet.
     Certificate,
-    /// A run of a scheduled job is overdue.
+    /// A run of a scheduled job is overdue. In its first minute in the cluster, a replica reports this only if a run
+    /// has failed there.
     JobOverdue,
     /// The stored record of a scheduled job has a timestamp in the future.
     JobRecordAhead,

@@ -109,10 +109,11 @@ fn options_in_the_manual_exist() {
     let mut count = 0;
     for page in [
         "README.md",
-        "../docs/networks.md",
-        "../docs/on-call.md",
-        "../docs/operations.md",
-        "../docs/troubleshooting.md",
+        "../docs/operations/networks.md",
+        "../docs/operations/on-call.md",
+        "../docs/operations/running.md",
+        "../docs/operations/runbook.md",
+        "../docs/operations/security.md",
     ] {
         let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(page)).unwrap();
         // Skip lines that show commands of other programs.

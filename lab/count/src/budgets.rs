@@ -71,7 +71,7 @@ impl Differences {
 /// Writes TOML with one line for each process, which keeps a diff readable.
 impl fmt::Display for Budgets {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "# The costs of one call, written by `count --record`. See docs/benchmarks.md.")?;
+        writeln!(f, "# The costs of one call, written by `count --record`. See lab/RESULTS.md.")?;
         for (operation, roles) in &self.0 {
             writeln!(f, "\n[{operation}]")?;
             for (role, figures) in roles {

@@ -4,7 +4,7 @@
 //! cargo run --release -p memberlist-count -- --help
 //! ```
 //!
-//! docs/benchmarks.md describes the method. This program starts itself under Callgrind, once for each process of an
+//! lab/RESULTS.md describes the method. This program starts itself under Callgrind, once for each process of an
 //! operation.
 
 use std::net::SocketAddr;

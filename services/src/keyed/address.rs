@@ -162,6 +162,12 @@ impl KeyedActor {
     /// longer counts towards the per-host limits on pending requests, but still counts towards the per-key
     /// limits.
     ///
+    /// # Limits
+    /// - A key can have 4,096 pending requests, or 16 MiB of them.
+    /// - A host can have 65,536 pending requests, or 64 MiB of them. Further requests wait on the calling node.
+    /// - Up to 1 GiB of results wait for a full link to one caller. From 16 MiB, further requests wait on that
+    ///   caller.
+    ///
     /// # Errors
     /// Returns a [`KeyedError`]. Use [`KeyedError::is_outcome_unknown`] to check whether an actor may have
     /// handled the request.

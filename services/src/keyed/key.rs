@@ -102,7 +102,7 @@ pub enum StateOrigin {
 ///   progress. With `keep_for`, its state stays. A stop in `started` is a failed start.
 /// - **A panic,** including a panic in a `ResponseFuture`: The actor is dropped, and the requests that it has
 ///   started fail with `KeyedError::Unknown`. If the actor had not started any request, the queued requests
-///   fail with the panic message.
+///   fail with the panic message. Without `keep_state`, the `ResponseFuture`s of other requests can still complete.
 ///
 /// When an actor stops, the futures of its handlers are dropped. Any tasks that a `ResponseFuture` has
 /// started with `actix::spawn` are dropped too. All other tasks and threads that the actor has started keep
@@ -129,6 +129,8 @@ pub enum StopReason {
     /// A host with more than 2,000 actors unloads each further actor that has had no request for a second.
     /// Except in an eviction, an actor is never unloaded if it has an address, has ever started a timer or a
     /// future, has a handler that is still running, or uses `resume_after_move`.
+    ///
+    /// Unloading drops the fields that are not saved. To keep them, store `ctx.address()` in the actor.
     Unloaded,
     /// [`KeyedActor::delete_state`](crate::KeyedActor::delete_state) is about to delete the actor's state.
     Deleted,

@@ -53,8 +53,37 @@ const MAX_QUOTED_CHARS: usize = 400;
 /// # }
 /// ```
 ///
-/// The [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/kubernetes.md) covers
+/// The [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/services/fencing.md#kubernetes) covers
 /// the setup, the permissions and recovery.
+///
+/// The tests run against a real kube-apiserver 1.34 and etcd, with service account tokens and RBAC. They do not run
+/// pods, and no managed Kubernetes service was tested.
+///
+/// # The Lease objects
+///
+/// The annotations `actix-memberlist/name`, `actix-memberlist/number` and `actix-memberlist/value` hold the name in the
+/// lease store, the version number and the value in base64. The Lease's `spec` stays empty, so `kubectl get leases`
+/// shows no holder.
+///
+/// A Lease's number starts at 100 times its creation time in Unix seconds, and the lease store makes at most 50 writes
+/// per second to a Lease. A new Lease therefore starts above every number of a deleted Lease, even if a backup tool
+/// creates it with its old annotations. Replacing a Lease removes the number but keeps the creation time, so fencing
+/// tokens can then repeat.
+///
+/// Tokens can also repeat after a restore of etcd, which brings back both an old number and an old creation time, or if
+/// the API server's clock was set back by more than half of the deleted Lease's age.
+///
+/// After a deletion, the hosts stop their actors within one lease duration. If a tool recreates the Lease immediately,
+/// old and new actors can overlap for that long. The new actors still have higher fencing tokens.
+///
+/// # Load on the API server
+///
+/// A write is one read and one patch. Hosts send more reads than usual while reads fail. If the server responds with
+/// `Retry-After`, hosts pause for that long, but at most for a quarter of the lease duration, so that they can still
+/// renew their leases.
+///
+/// Connecting times out after 3 s. A value can have 128 KiB, and a response 1 MiB. After HTTP 403, the error names the
+/// missing verb, the resource and the namespace.
 #[derive(Clone)]
 #[doc(alias = "k8s", alias = "lease")]
 pub struct KubernetesLeaseStore {

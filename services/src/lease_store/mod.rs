@@ -36,8 +36,13 @@ pub(crate) struct Throttled {
 /// For each name, the store holds a value and a version number. The value takes about 30 bytes per
 /// host. The version number increases by one with each write.
 ///
+/// Every host reads the value of an actor name three times per lease duration. One of the hosts rewrites the value at
+/// intervals of two thirds of the lease duration.
+///
 /// Both methods must be linearizable. A read must return the last successful write, so it must not be served
 /// by a replica or a cache. A failover must not lose writes.
+///
+/// To implement the trait with etcd, use the key's version as the version number.
 ///
 /// The methods run on the actors' thread and must not block. Calls may overlap. A call that takes longer than
 /// the lease duration is cancelled.

@@ -48,8 +48,20 @@ const CREATE_TABLE: &str = "CREATE TABLE IF NOT EXISTS memberlist_register \
 /// CREATE TABLE memberlist_register (name text PRIMARY KEY, number bigint NOT NULL, value bytea NOT NULL)
 /// ```
 ///
-/// The [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/lease-stores.md) lists
-/// the connection options.
+/// Creating the table requires the `CREATE` privilege on the schema, which the role's `search_path` selects. All hosts
+/// must find the same table, because each table issues its own leases.
+///
+/// The [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/services/fencing.md) covers
+/// failover and restores. [`new`](Self::new) lists the connection options.
+///
+/// The tests run against PostgreSQL 15 and PgBouncer 1.18. They use the connection string formats of RDS, Neon,
+/// Supabase, Azure, Cloud SQL, Heroku and DigitalOcean, but not those services themselves.
+///
+/// # Failover
+///
+/// Every call checks that its server allows writes, even behind a pooler. After the last host that worked, the lease
+/// store tries the other hosts in order. An error gives the reason for each host by its position in the list, such as
+/// `host 2`. If `synchronous_commit` is `off`, the lease store turns it on for its own transactions.
 ///
 /// # Load on the database
 ///
@@ -89,10 +101,61 @@ impl PostgresLeaseStore {
     /// Returns an error if the connection string is empty or invalid, has an unsupported option, or
     /// names a certificate file that cannot be used. The error never contains the password.
     ///
+    /// # Options
+    ///
+    /// Surrounding whitespace, surrounding quotes and a leading `psql` are removed from the string.
+    ///
+    /// ```text
+    /// postgresql://app:secret@db.example.com:5432/shop?sslmode=verify-full
+    /// host=db.example.com dbname=shop user=app password='a secret' sslmode=require
+    /// postgresql://app:secret@/shop?host=/cloudsql/project:region:instance
+    /// ```
+    ///
+    /// - `host`, `hostaddr` and `port` name one server, or a comma-separated list for failover. A host that starts with
+    ///   `/` is the directory of a Unix socket. The default is `/var/run/postgresql` if it exists, or else `/tmp`.
+    /// - `user`, `password`, `dbname` and `options` work as in libpq. PgBouncer refuses most `options`.
+    /// - The TLS options are `sslmode`, `ssl=true`, `sslrootcert`, `sslcert`, `sslkey`, `channel_binding`, `sslsni`,
+    ///   `sslnegotiation`, `ssl_min_protocol_version` and `ssl_max_protocol_version`. The sqlx spellings `ssl-mode`,
+    ///   `ssl-root-cert`, `ssl-ca`, `ssl-cert` and `ssl-key` also work.
+    /// - `connect_timeout` gives the seconds for connecting to one address, including TLS and login. The default is 10,
+    ///   or 3 if there are several hosts or addresses.
+    /// - `keepalives`, `keepalives_idle`, `keepalives_interval`, `keepalives_count` and `tcp_user_timeout` work as in
+    ///   libpq.
+    /// - `application_name` and `fallback_application_name` set the name in `pg_stat_activity`. The default is
+    ///   `actix-memberlist`.
+    /// - `gssencmode` accepts `disable` and `prefer`. GSSAPI is not supported.
+    /// - `target_session_attrs`, `load_balance_hosts`, `client_encoding`, `sslcompression`, `gsslib` and `krbsrvname`
+    ///   are ignored.
+    /// - Options for other clients are ignored too: `pgbouncer`, `schema=public`, `supa`, `workaround`,
+    ///   `uselibpqcompat`, and the pool and cache options of Prisma, pgx and sqlx, such as `connection_limit`.
+    ///
+    /// Any other option is an error that names the option, unless the name could be part of an unescaped password.
+    ///
+    /// # TLS
+    ///
+    /// | `sslmode` | Encrypts | Verifies the certificate | Verifies the host name |
+    /// |---|---|---|---|
+    /// | `disable` | never | no | no |
+    /// | `allow` | if the server refuses plaintext | if there is a root file | no |
+    /// | `prefer` (default) | if a login with TLS succeeds | if there is a root file | no |
+    /// | `require`, `no-verify` | always | if there is a root file | no |
+    /// | `verify-ca` | always | yes | no |
+    /// | `verify-full` | always | yes | yes |
+    ///
+    /// `require` alone does not detect an impostor. With a SCRAM password, `channel_binding=require` also authenticates
+    /// the server. Unix sockets never use TLS.
+    ///
+    /// `sslrootcert` names a PEM file, such as your provider's CA bundle or the server's self-signed certificate. For
+    /// `require` and the stronger modes, the default is `~/.postgresql/root.crt`, if that file exists.
+    /// `sslrootcert=system` selects the system's roots, and implies `verify-full`.
+    ///
+    /// For a client certificate, set both `sslcert` and `sslkey`. The key must be an unencrypted PEM file.
+    ///
     /// # Differences from libpq
     ///
     /// - If a string sets the host twice, as in `postgres://localhost/shop?host=/cloudsql/x`, the lease store
     ///   tries both hosts in order, and logs a warning. libpq uses only the last one.
+    /// - `PG*` environment variables, `.pgpass` and service files do not configure the connection.
     /// - A string without a host is an error if `PGHOST`, `PGHOSTADDR`, `PGPORT` or `PGSERVICE` is set.
     /// - `PGSSLMODE` is ignored. If it asks for TLS and the string has no `sslmode`, a warning is logged.
     /// - `verify-full` without a root file uses the system's roots instead of failing.

@@ -68,7 +68,7 @@ impl Services {
     /// replicas that start a limiter with this name.
     ///
     /// The allowance returns evenly: with 100 requests a minute, a key gains one request every 0.6 s. The
-    /// [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/rate-limits.md) has
+    /// [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/services/rate-limits.md) has
     /// more examples.
     ///
     /// ```

@@ -28,8 +28,12 @@ const SIDECAR_V6: IpAddr = IpAddr::V6(Ipv6Addr::from_bits(6));
 /// IPv6 addresses are grouped by their first 64 bits, because one client usually has a whole such network.
 ///
 /// If a request suggests that the settings do not match the proxies, a warning is logged once per process. The
-/// [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/rate-limits.md#client-addresses) has
+/// [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/services/rate-limits.md#client-addresses) has
 /// the settings for common platforms.
+///
+/// Behind AWS CloudFront, `header("CloudFront-Viewer-Address")` also works if the origin request policy adds that
+/// header. The tests run nginx and HAProxy. They use the header formats of the other platforms, but not those services
+/// themselves.
 ///
 /// The warnings and their fixes are:
 ///
@@ -96,7 +100,8 @@ impl ClientAddress {
     /// The word `unix` stands for a proxy that connects over a Unix socket. Surrounding whitespace and empty strings are ignored.
     ///
     /// The client is the last address in the header that is not listed. A client inside a listed network can therefore
-    /// choose its key, unless you set [`hops`](Self::hops) or [`header`](Self::header).
+    /// choose its key, unless you set [`hops`](Self::hops) or [`header`](Self::header). If such a client connects
+    /// directly, it counts as a proxy, and can choose its key with any setting.
     ///
     /// # Errors
     /// Returns [`InvalidProxy`] for the first string that is invalid.

@@ -1,7 +1,7 @@
 //! A rate limiter whose limit holds across all replicas, with middleware for actix-web and tower.
 //!
 //! Start with [`Services::rate_limiter`](crate::Services::rate_limiter). The
-//! [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/rate-limits.md) has examples, and the
+//! [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/services/rate-limits.md) has examples, and the
 //! [guarantees](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/guarantees.md#rate-limits)
 //! describe what happens in deploys, crashes and partitions.
 //!
@@ -27,10 +27,17 @@
 //! - A deploy may change the limit. Each key follows the limit of its current owner, and keeps its number of
 //!   used requests, up to one burst. While a deploy raises the burst, an old replica still refuses a cost
 //!   above its own burst.
+//! - If the owner crashes or loses its machine, each of its keys can get one extra burst.
 //! - After a crash, the replicas keep to their [shares](RateLimiterBuilder::timeout) until one second
 //!   after they have learned of the crash. In that time, they report to the new owner what they have allowed,
 //!   so that no key gets those requests twice. If a replica learns of the crash only after that time, a key can
 //!   get that replica's share twice.
+//! - In a partition, each side allows the whole limit, and a side that does not have a key's owner starts with a full
+//!   burst. When the partition heals, the higher usage counts.
+//! - If an owner stalls, each of its keys can get one extra burst. If that owner is declared dead and then resumes, a
+//!   busy key can get a second extra burst, because the owner decides before it has received the usage.
+//!
+//! With `whole_burst_without_owner`, each extra burst becomes one burst for each replica.
 //!
 //! # `RateLimit` headers
 //!

@@ -49,7 +49,7 @@ impl RateLimiter {
     /// Works like [`layer`](Self::layer) for a key that must be awaited, such as the user of a session.
     ///
     /// The future cannot borrow the request, so clone what it needs first. The
-    /// [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/rate-limits.md#middleware) has an
+    /// [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/services/rate-limits.md#middleware) has an
     /// example.
     pub fn layer_async<B, F, K>(&self, key: F) -> RateLimitLayer<AsyncKey<F>>
     where

@@ -79,6 +79,19 @@ fn check_actix_system() -> Result<(), JobError> {
 ///
 /// Several jobs may run on the same replica. The newest replica is preferred for taking over, so a rolling
 /// deploy usually moves the job only once or twice.
+///
+/// A job's name is limited to 55 bytes. Each job without a lease store uses one of the node's 256 shared maps.
+///
+/// Jobs run on eligible replicas. A replica that is drained or begins its shutdown finishes its current run, and
+/// then gives up the job if a better replica can take over. A run that the shutdown cancels is repeated, which does
+/// not count as a retry.
+///
+/// Failures and skipped occurrences are logged and counted only by the replica that runs the job. If that replica
+/// crashes while it records a skipped occurrence, the skip can be counted twice. With a lease store, that skip can
+/// go uncounted instead.
+///
+/// Each replica logs a job's next occurrence when it schedules the job. Check that line if you copied the
+/// expression from another scheduler.
 #[must_use = "the job is not scheduled until `start` is awaited"]
 pub struct ScheduleBuilder<S> {
     services: S,
@@ -125,6 +138,7 @@ impl Services {
     ///
     /// When a replica of a release with another schedule takes over the job, it first runs any occurrences
     /// that are due under the old schedule. The new schedule then takes effect.
+    /// For example, if a deploy at noon moves a job from 03:00 to 04:00, no extra run takes place.
     ///
     /// Deploy the following changes only in the interval between two occurrences of the job:
     ///
@@ -197,6 +211,10 @@ impl<S> ScheduleBuilder<S> {
     /// A replica that is declared dead because of a pause or a partition counts as crashed too. A lost lease
     /// is an ordinary failure. If the job's period is shorter than the failover after a crash, the
     /// interrupted occurrence is skipped.
+    ///
+    /// If the last repetition dies too, the occurrence is skipped with the reason `crashes`, and
+    /// `memberlist doctor` reports the job. If processes die in two consecutive occurrences, the job pauses for two
+    /// minutes. The pause doubles with each further such occurrence, up to an hour.
     pub fn crash_retries(mut self, retries: u32) -> Self {
         self.settings.policy.crash_retries = retries;
         self
@@ -239,6 +257,15 @@ impl<S> ScheduleBuilder<S> {
     ///
     /// - The schedule's period, clamped to between 1 and 15 minutes.
     /// - Twice the duration of the last successful run.
+    ///
+    /// Set this if the job's first run takes longer than the first of these durations.
+    ///
+    /// Even if no occurrence is due, `memberlist doctor` and `memberlist status` report that a job cannot run in
+    /// these cases:
+    ///
+    /// - The job has had no owner for 10 s.
+    /// - Other code has blocked the owner's thread for 5 s.
+    /// - A replica cannot read or write the job's record, or its calls of the lease store fail.
     pub fn overdue_after(mut self, allowance: Duration) -> Self {
         self.settings.overdue_after = Some(allowance);
         self
@@ -284,6 +311,9 @@ impl ScheduleBuilder<Services> {
     /// waiting for that code, so it moves only if you drain the owner. It then counts as failed, and does not
     /// continue on the blocked replica. With a lease store, the job moves when its lease expires. A replica
     /// whose thread is blocked takes over no job.
+    ///
+    /// If the job's own code blocks its thread, no other replica takes over without a lease store, because the runs
+    /// would overlap.
     ///
     /// # Errors
     /// Returns a [`JobError`] in these cases:

@@ -82,7 +82,12 @@ impl Services {
     /// Runs a scheduled job now, on the replica that owns it, even if the job is paused. Returns when the run has
     /// started, with that run first in [`JobStatus::runs`].
     ///
-    /// A manual run does not overlap another run, does not move the schedule, and is never retried.
+    /// A manual run does not overlap another run, does not move the schedule, and is never retried. The call waits up
+    /// to 15 s for a run in progress, and then fails. An occurrence that falls due during a manual run starts
+    /// afterwards.
+    ///
+    /// In a manual run, `scheduled_for` is the start of the run, and `is_manual` is true. If the run succeeds, the job
+    /// is no longer overdue.
     ///
     /// # Errors
     /// Returns a [`JobCommandError`]. After any error except `TimedOut`, no run has started.

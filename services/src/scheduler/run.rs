@@ -80,6 +80,8 @@ impl Run {
 ///
 /// Results can be nested, like those returned by `tokio::time::timeout` and `spawn_blocking`. An error at any
 /// level fails the run.
+///
+/// If the closure uses `?`, annotate its return type, as in `async move |run| -> anyhow::Result<()> { .. }`.
 #[diagnostic::on_unimplemented(
     message = "a scheduled job must return `()` or `Result<(), E>`, but this job returns `{Self}`",
     note = "discard the value of a `Result` with `.map(drop)`"

@@ -3,6 +3,9 @@
 //! Wrap the application in this module's [`ClusterSessionMiddleware`]. The middleware for version 0.12 compiles too,
 //! but does not see the sessions of version 0.11.
 //!
+//! `visit_deadline` of `actix-identity` stores the time of each request, which makes every page a write that waits for
+//! all replicas. For an idle timeout, prefer a TTL with `TtlExtensionPolicy::OnEveryRequest`.
+//!
 //! Both versions store the same data, so sessions survive a deploy that changes the version.
 
 use std::collections::HashMap;

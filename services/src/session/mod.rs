@@ -11,7 +11,7 @@
 //! that module. Stop the HTTP server before the node leaves, as
 //! [`GracefulShutdown`](actix_memberlist::GracefulShutdown) does, because a node that is leaving refuses writes.
 //!
-//! The [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/sessions.md) has an example for
+//! The [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/services/sessions.md) has an example for
 //! each framework, and describes the capacity. The
 //! [guarantees](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/guarantees.md#sessions)
 //! describe what happens in deploys, crashes and partitions.

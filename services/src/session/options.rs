@@ -105,6 +105,8 @@ impl SessionOptions {
     /// A replica with a smaller budget than its peers evicts only its own copies, and asks a replica with a
     /// larger budget for the sessions that it lacks. If it has no room for the sessions in use or for the
     /// revocations when it starts, it stays unready, which stops the rollout.
+    ///
+    /// `memberlist doctor` warns at 80 % of the budget. An eviction that logs users out is logged.
     pub fn max_bytes(self, max_bytes: usize) -> Self {
         Self { max_bytes, ..self }
     }

@@ -32,6 +32,11 @@ use super::upkeep;
 ///   through a third replica.
 /// - A replica whose clock differs from those of most replicas by over an hour becomes unsynced, and the
 ///   other replicas do not wait for it.
+///
+/// Replicas send only hashes of session keys to each other.
+///
+/// A release with another budget, a shorter TTL or a wrong clock does not fail the logins on other replicas, and does
+/// not shorten their sessions.
 #[derive(Clone)]
 pub struct ClusterSessionStore {
     node: Cluster,

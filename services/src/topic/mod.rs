@@ -114,6 +114,11 @@ impl<M: PeerMessage + Sync> Topic<M> {
     /// The messages of each publishing node arrive in order and at most once. [`TopicEvent::Missed`] reports
     /// the number of messages that did not arrive.
     ///
+    /// A subscriber receives nothing if it expects a different message `KIND` than the publisher sends. The
+    /// publisher logs the nodes of those subscribers.
+    ///
+    /// A topic needs one registry entry for each subscriber, and one for each node with subscribers.
+    ///
     /// Call this method on the actor's thread if you can. A topic with many subscribers passes its messages to them
     /// on the threads that subscribed them.
     ///

@@ -7,6 +7,10 @@
 //! If that round finds the port closed, the FIN rules out a firewall, which sends resets or nothing. The
 //! member is then declared dead as soon as the available nodes have confirmed the exit, even if this node is
 //! the only one.
+//!
+//! Behind a proxy, only one result counts as a crash: the FIN, then a connection that is accepted and closed, and
+//! UDP pings that neither this node nor its helpers get answered. Without UDP, a refusal counts only after a FIN,
+//! and the nacks of the helpers serve as confirmations.
 
 use std::sync::Arc;
 use std::time::Instant;

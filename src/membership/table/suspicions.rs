@@ -135,7 +135,8 @@ impl RunningSuspicion {
     }
 
     /// Returns `true` if the suspect should be sent two final reminders just before the deadline. These give
-    /// the suspect a chance to repeat a refutation that this node has missed.
+    /// the suspect a chance to repeat a refutation that this node has missed. A suspect whose host refuses
+    /// connections gets no final reminders.
     fn has_final_reminders(&self, config: &Config) -> bool {
         !self.suspicion.is_refused() && (self.suspicion.is_silent() || config.own_verdicts)
     }

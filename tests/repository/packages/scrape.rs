@@ -1,4 +1,4 @@
-// `run` appends this function to the recipe in docs/metrics.md.
+// `run` appends this function to the recipe in docs/reference/metrics.md.
 
 #[actix::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -274,9 +274,9 @@ fn reporter_keeps_the_released_series_names() {
     }
 }
 
-/// Returns the kind, unit and labels of each metric in `docs/metrics.md`, by name.
+/// Returns the kind, unit and labels of each metric in `docs/reference/metrics.md`, by name.
 fn documented() -> BTreeMap<String, [String; 3]> {
-    let text = include_str!("../../../docs/metrics.md");
+    let text = include_str!("../../../docs/reference/metrics.md");
     let (_, text) = text.split_once("## All metrics").expect("the section with all metrics");
     let rows = text.lines().filter(|line| line.starts_with("| `memberlist_"));
     rows.map(parse_row).collect()

@@ -83,7 +83,7 @@ async fn sessions_after_outage(seed: u64, outage: Outage, duration: Duration) ->
 
 #[test]
 fn manual_shows_the_tested_chat() {
-    assert!(include_str!("../../../docs/from-actors.md").contains(include_str!("chat/actors.rs")));
+    assert!(include_str!("../../../docs/reference/from-actors.md").contains(include_str!("chat/actors.rs")));
 }
 
 #[test]

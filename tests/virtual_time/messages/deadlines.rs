@@ -268,6 +268,7 @@ async fn campaign(seed: u64) -> Result<usize, String> {
     Ok(outcomes.iter().filter(|outcome| outcome.result.is_ok()).count())
 }
 
+/// A request can still begin late if the receiver's process or machine was paused.
 #[test]
 fn requests_never_begin_after_their_deadline_whatever_delays_them() {
     let answered = seeds(0..60).run(|seed| paused(campaign(seed)).unwrap());

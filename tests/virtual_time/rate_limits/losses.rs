@@ -23,6 +23,8 @@ async fn loss_of_a_machine_gives_only_its_keys_one_extra_burst(cluster: TestClus
     assert_eq!(cluster.node(0).view().alive_count(), 3);
 }
 
+/// A side that does not have a key's owner starts with a full burst. When the partition heals, the higher usage
+/// counts.
 #[cluster_test]
 async fn each_side_of_a_partition_allows_the_whole_limit(cluster: TestCluster) {
     start(&cluster, 4, app(BURST, YEAR, |builder| builder)).await;

@@ -234,6 +234,11 @@ fn deploys_keep_the_usage_of_idle_keys_and_can_change_the_limit() {
     }
 }
 
+/// If the burst is smaller than the number of replicas, a key can get one extra request from each replica instead.
+///
+/// If a stalled owner is declared dead and then resumes, its keys move back. A busy key can then get a second extra
+/// burst, because the owner decides before it has received the usage. With `whole_burst_without_owner`, each extra
+/// burst becomes one burst for each replica.
 #[test]
 fn move_or_crash_under_a_flood_admits_at_most_one_extra_burst() {
     for seed in seeds(0..15) {

@@ -136,6 +136,8 @@ fn entries_of_former_owners_and_pauses_do_not_accumulate() {
     }
 }
 
+/// If a replica crashes while it records a skipped occurrence, the skip can be counted twice. With a lease store,
+/// that skip can go uncounted instead.
 #[test]
 fn skip_is_counted_if_the_owner_crashes_during_the_flush() {
     in_mode(false, Schedule::every(MINUTE), async |cluster, app, _| {

@@ -153,6 +153,7 @@ fn rolling_deploy_interrupts_a_long_run_at_most_twice() {
     });
 }
 
+/// This requires that one replica is always running, and that the job keeps up with its schedule.
 #[test]
 fn deploys_skip_nothing_although_each_run_takes_most_of_the_period() {
     in_both_modes(Schedule::every(MINUTE), async |cluster, app, _| {
@@ -332,6 +333,8 @@ fn both_sides_of_a_partition_run_an_occurrence_unless_the_job_is_fenced() {
     });
 }
 
+/// Without a lease store or a progress file, the job's record is lost. The job then restarts as a new job, and waits
+/// for its next occurrence.
 #[test]
 fn stop_of_all_replicas_loses_the_missed_occurrences_unless_the_job_is_fenced() {
     in_both_modes(Schedule::every(HOUR), async |cluster, app, _| {

@@ -204,6 +204,8 @@ fn members_are_reported_as_dead_after_a_crash_or_the_loss_of_a_machine() {
     }
 }
 
+/// Each side declares the other side dead. A node that is cut off from all its peers can need about a minute for
+/// that. If the sides no longer know each other's members, only their seeds can reconnect them.
 #[test]
 fn members_split_in_a_partition_stay_ready_and_merge_afterwards() {
     with_replicas(async |cluster| {
@@ -228,6 +230,8 @@ fn members_find_each_other_after_a_stop_of_all_replicas() {
     });
 }
 
+/// A request that is still in transit when the replica has left may have an unknown outcome. Towards the end of the
+/// leave, the replica's own calls fail too.
 #[test]
 fn requests_are_finished_or_refused_in_a_deploy() {
     static STARTED: AtomicUsize = AtomicUsize::new(0);
@@ -408,6 +412,7 @@ fn singleton_moves_and_names_end_after_a_crash_or_the_loss_of_a_machine() {
     }
 }
 
+/// Registrations are not stored, and do not move, so each replica registers its actors when it starts.
 #[test]
 fn singleton_and_names_start_afresh_after_a_stop_of_all_replicas() {
     with_replicas(async |cluster| {

@@ -22,6 +22,7 @@ async fn ask(services: &Services, name: &str) -> Option<u32> {
     })
 }
 
+/// Changes reach peers after a short delay, in which `find` can miss a new actor or return an actor that has stopped.
 #[test]
 fn registered_actor_is_found_on_every_node_until_it_stops() {
     with_cluster(1, 3, async |_world, nodes| {

@@ -1,4 +1,15 @@
 //! The manual's recipes for topics, through partitions, crashes and deploys.
+//!
+//! In the cache recipe, replicas that are cut off from the writer clear their caches once, when they declare the writer
+//! dead. After the partition, they receive the delayed invalidations or `Missed`, even if the writer has left. They do
+//! not notice the writes of a replica that they never see as a member.
+//!
+//! `notify` returns `false` if the user is offline, if the user's replica is unreachable or overloaded, or if the user
+//! has connected so recently that the notification arrives shortly afterwards. Each connected user needs two registry
+//! entries.
+//!
+//! In a room, a `post` with an unknown outcome may have stored its line. If so, readers see that line with the next
+//! line at the latest.
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
@@ -27,7 +38,7 @@ const KEYS: usize = 200;
 
 #[test]
 fn manual_prints_the_recipes_that_are_tested() {
-    let manual = include_str!("../../../docs/replacing-redis.md");
+    let manual = include_str!("../../../docs/services/recipes.md");
     for file in
         [include_str!("recipes/cache.rs"), include_str!("recipes/notify.rs"), include_str!("recipes/room.rs")]
     {

@@ -92,6 +92,7 @@ async fn slow_owner_does_not_confirm_its_unacknowledged_changes(cluster: TestClu
 }
 
 /// Flap damping declares the owner dead without a suspicion, although the owner's own probes succeed.
+/// Until the owner learns that it was declared dead, it can answer reads from outdated states.
 #[cluster_test(seeds = 1)]
 async fn flapping_owner_answers_no_outdated_read_once_it_learns_of_its_death(cluster: TestCluster) {
     cluster.configure(|builder| builder.config(Config { flap_limit: 2, ..Config::lan() }));

@@ -77,7 +77,7 @@ impl Handler<Order> for Counter {
 #[test]
 fn manual_shows_the_tested_actor() {
     let (_, code) = include_str!("own_actors/shop.rs").split_once("\n\n").unwrap();
-    assert!(include_str!("../../../docs/supervision.md").contains(code));
+    assert!(include_str!("../../../docs/reference/from-actors.md").contains(code));
 }
 
 #[test]

@@ -5,7 +5,7 @@
 //!
 //! # Excuses
 //!
-//! These come from the five rules in `docs/messages.md`, and from the rare cases in the reference of `Cluster::serve`.
+//! These come from the five rules in `docs/guide/messages.md`, and from the rare cases in the reference of `Cluster::serve`.
 //!
 //! 1. A call needs time for its bytes, for the large messages ahead of it, and to open its link. It fails once its
 //!    handler is gone, and a shutdown reports the backlog that it abandons.

@@ -85,6 +85,10 @@ const MAX_DEADLINE: Duration = Duration::from_secs(365 * 24 * 3600);
 /// [`run`](Self::run) begins, or until the application calls [`Cluster::readiness`]. A starting replica gets
 /// keyed actors, singletons and jobs only if no other replica can take them, so a release that fails during its startup
 /// loses nothing.
+///
+/// In general, a replica that has found its cluster but is not eligible gets work only while no better replica can take
+/// that work. A drained replica is better than a stopping replica, which is better than a starting replica. If no
+/// better replica exists, the actors of a stopping replica keep serving until the node leaves.
 #[derive(Clone)]
 #[must_use = "a GracefulShutdown does nothing until `run` is called"]
 #[doc(alias = "SIGTERM", alias = "drain")]
@@ -170,6 +174,9 @@ impl GracefulShutdown {
     /// If the node has no seeds and has never had a peer, as on a developer's machine, the first Ctrl-C skips the
     /// wait for a successor. It also skips the drain delay, unless you have set one.
     ///
+    /// The command `memberlist leave` also begins the shutdown, while [`startup`](Self::startup) or [`run`](Self::run)
+    /// is in progress.
+    ///
     /// The variables `MEMBERLIST_DRAIN_DELAY` and `MEMBERLIST_SHUTDOWN_DEADLINE`, with values such as `6s`, replace
     /// the defaults of [`drain_delay`](Self::drain_delay) and [`deadline`](Self::deadline).
     ///
@@ -251,6 +258,9 @@ impl GracefulShutdown {
     /// The futures complete at different times during the drain delay, so that the clients do not all reconnect at
     /// the same moment. A stream that is opened during the delay is closed at its end. Close a WebSocket with the
     /// code 1012, which means "service restart". The future requires tokio's timers.
+    ///
+    /// If a client stops reading, actix-web keeps the client's full connection open until the kernel or a proxy closes
+    /// it. A shutdown may then wait for that connection as for an open request.
     ///
     /// ```
     /// # use actix_memberlist::GracefulShutdown;

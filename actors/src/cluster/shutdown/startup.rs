@@ -17,7 +17,8 @@ impl GracefulShutdown {
     /// first, the node leaves the cluster and stops. The future requires tokio's timers.
     ///
     /// No probe can arrive during the startup. A replica that has not found its cluster therefore takes no keys,
-    /// singletons or jobs until 15 s after the startup, of which at most two minutes count.
+    /// singletons or jobs until 15 s after the startup, of which at most two minutes count. Probe `/readyz` at least
+    /// every 5 s, so that the first probe arrives within those 15 s and keeps such a replica from taking work.
     ///
     /// With [`on_signal`](Self::on_signal), a signal during this call or after its failure always ends the process.
     /// Usually `main` returns the error. However, a startup that blocks its thread cannot be cancelled, and tokio waits

@@ -22,6 +22,7 @@ pub(crate) enum Purpose {
     /// The stream carries packets.
     Packets,
     /// The stream stays idle, so that a crash at either end closes it with a FIN.
+    /// It never carries packets, because a process that exits with unread data sends a reset instead.
     Watch,
 }
 

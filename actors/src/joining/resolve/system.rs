@@ -18,6 +18,9 @@ static LOOKUP_PERMITS: Semaphore = Semaphore::const_new(64);
 /// It uses every name service that the system is configured for, such as the hosts file, DNS and mDNS. SRV
 /// records are not supported, so a service name such as `_gossip._tcp.example` is an error.
 ///
+/// Use this resolver if your network allows only TCP for DNS (`options use-vc`), because the default resolver needs
+/// UDP.
+///
 /// ```
 /// use actix_memberlist::{Cluster, SystemResolver};
 ///

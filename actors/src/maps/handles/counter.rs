@@ -16,6 +16,8 @@ use crate::public_types::ShareError;
 ///
 /// Concurrent additions are all counted, even on both sides of a partition.
 ///
+/// A counter cannot have a TTL, because the contributions of different nodes would expire separately.
+///
 /// The counter is a [`SharedMap`] with one subtotal for each process that has added to it. A subtotal remains
 /// after its process exits, so memory use grows with every restart.
 ///

@@ -20,13 +20,27 @@ use crate::public_types::ShareError;
 /// to wait for replication.
 ///
 /// If two nodes write a key concurrently, the last write wins according to the hosts' clocks. A new write
-/// always overrides any write that the writing node has already seen.
+/// always overrides any write that the writing node has already seen. A map is unsuitable for a rate limit, because
+/// concurrent writes to a key overwrite each other.
+///
+/// A node defers a received write to an unknown key if the write is dated more than an hour in the future. The
+/// receiver logs the sender, and the sender's flushes fail. Once both clocks agree again, the receiver fetches the
+/// write with its original timestamp.
 ///
 /// Removing a key leaves a tombstone, which is kept for the duration of the map's TTL. If the map has no TTL,
 /// the tombstone is kept for [`Config::dead_retention`](crate::Config::dead_retention). Tombstones count
 /// towards the map's size limit. Clock skew between nodes shortens a tombstone's lifetime.
 ///
-/// Keys are compared by their encoding, so they must not contain a `HashMap` or a `HashSet`.
+/// Keys are compared by their encoding, so they must not contain `Json`, a `HashMap` or a `HashSet`.
+///
+/// Without a TTL, a node that is isolated or paused for longer than `dead_retention` can bring removed entries
+/// back. Restart such a node before it reconnects, also if the map is persistent.
+///
+/// Holders compare checksums periodically and after a failure, and fetch the entries that differ. The log, the
+/// metrics and `memberlist doctor` report a holder that has been rejecting writes or failing to serve entries for a
+/// minute.
+///
+/// A node can have 256 shared values open, and the name of a value is limited to 64 bytes.
 ///
 /// # Handoff
 ///
@@ -117,9 +131,13 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     /// A default does not replace a default that this copy already has. Use `insert` to change the value. A
     /// removed key can get a default again once its tombstone has expired.
     ///
+    /// The first default therefore stays, even if its release never became ready. The default of a later release
+    /// can replace it only if that release writes it before its copy is synced.
+    ///
     /// # Errors
     /// Returns the errors of [`insert`](Self::insert). Returns [`ShareError::Options`] if the map has a TTL, because
     /// a default counts as older than any other write, and would expire immediately.
+    /// Use `get(..).unwrap_or(..)` for such a map.
     #[doc(alias = "or_insert", alias = "insert_if_absent")]
     pub fn insert_default(&self, key: K, value: V) -> Result<(), ShareError> {
         let (key, value) = self.encode_entry(&key, &value)?;

@@ -33,6 +33,8 @@ macro_rules! replication_methods {
             /// if the flush has stopped waiting for it. Flushes wait for that holder again once it has caught
             /// up. A flush does not wait for later writes.
             ///
+            /// A flush usually takes one round trip to the slowest holder, and longer if a holder must catch up.
+            ///
             /// A timeout is not an error, so check the report:
             ///
             /// ```
@@ -55,6 +57,9 @@ macro_rules! replication_methods {
             ///
             /// Other nodes that have the value open keep their copies, and the file stays on disk. If no
             /// other node has the value open and there is no file, the entries are lost.
+            ///
+            /// A value cannot be deleted across the whole cluster, because any holder that was offline would
+            /// restore it.
             ///
             /// All clones of this handle are closed too: reads find no entries, and writes fail with
             /// [`ShareError::Closed`](crate::ShareError::Closed). Dropping the handles does not close a

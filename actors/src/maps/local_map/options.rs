@@ -108,6 +108,11 @@ impl MapOptions {
     /// The node also records a cutoff time: all entries written before the cutoff have expired. The cutoff is
     /// saved in the file of a persistent value. A new holder adopts the lowest cutoff among the synced
     /// holders, so a canary with a short TTL loses only its own entries.
+    ///
+    /// If the clocks of two holders differ by more than the TTL, the holders do not pull from each other or confirm
+    /// each other's copies, and both log a warning. For this comparison, the TTL counts as at least one second and
+    /// at most one hour. At a first start, the holders whose clocks are in the majority become synced. If the only
+    /// synced holder has a wrong clock, new holders stay unsynced until you correct or stop it.
     #[doc(alias = "expire")]
     pub fn ttl(self, ttl: Duration) -> Self {
         Self { ttl: Some(ttl), ..self }
@@ -121,6 +126,9 @@ impl MapOptions {
     ///
     /// A peer's write beyond that margin is dropped and logged. The copy becomes unsynced if most holders
     /// have a higher limit. Otherwise the peer's `flush` reports the write as missing.
+    ///
+    /// A canary with a larger budget therefore fails only its own writes, and two full copies that meet after a
+    /// partition both stay readable. The node logs a warning when a budget is 80 % full.
     ///
     /// The default is 80 MiB. A budget of 8 MiB has space for the tombstones of about 250,000 short keys.
     pub fn max_bytes(self, max_bytes: usize) -> Self {
@@ -151,9 +159,24 @@ impl MapOptions {
     ///   save even when the value is opened, so the replica starts, and gets the newer entries from its
     ///   peers.
     ///
+    /// # Old files
+    ///
     /// A file that is older than `dead_retention` may contain entries that have since been removed. The
-    /// [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/map-replication.md#old-files)
-    /// describes which of them are kept.
+    /// [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/services/shared-values.md#old-files)
+    /// says when to delete such a file.
+    ///
+    /// The file records its *last sync*, when this copy was last in sync with all other holders. A node that runs
+    /// without a peer is not in sync. If the last sync was more than `dead_retention` ago, the other holders may
+    /// have discarded the tombstones of keys that were removed since.
+    ///
+    /// - Entries from before the last sync are then *provisional*, and are visible to reads. If a more up-to-date
+    ///   holder lacks the key of such an entry, the node drops the entry, logs the drop and counts it as
+    ///   `expired_write`. A map with a TTL has no provisional entries, because an entry never outlives its
+    ///   tombstone.
+    /// - Entries from after the last sync are always kept, because a running holder may never have received them.
+    ///   Such an entry comes back if it was removed during the downtime. The last sync does not advance for up to
+    ///   `dead_retention` while a former holder's name is absent, and after a restart with writes that no peer had.
+    /// - Entries can also come back if the copies have run apart for longer than `dead_retention`.
     pub fn persist(self, path: impl Into<PathBuf>) -> Self {
         Self { file: Some(File::Disk(path.into())), ..self }
     }

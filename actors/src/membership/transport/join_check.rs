@@ -11,6 +11,10 @@
 //! ```
 //!
 //! The joiner closes the stream when it has no further request. A peer before 0.1.5 closes it after the push/pull.
+//!
+//! Only a reported failure counts against the joiner, because those peers and HashiCorp peers cannot be asked to
+//! dial. One successful dial outweighs any number of failures, but the reports of ready peers take precedence. The
+//! check is not repeated after the node has found its cluster.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -39,6 +39,8 @@ fn is_settled(view: &View, id: &NodeId) -> bool {
 /// If this node does not know the actor's node yet, all calls except [`send`](Self::send) wait for that node, until
 /// 3 s after `resolve`. They also wait for a node that is listed as dead but still has a connection to this node,
 /// because its messages can arrive before its refutation.
+///
+/// The address of a node that has restarted causes the same wait.
 pub struct Remote<M> {
     pub(crate) peer: Peer,
     /// The time until which calls wait for the actor's node. Set if that node was expected when the address was
@@ -109,8 +111,11 @@ impl<M: PeerMessage> Remote<M> {
     /// running, and its address works again once the partition heals.
     ///
     /// While such futures are pending, this node polls the actor's node four times per second, for up to 4,096
-    /// addresses each time. Create the future once, outside of any loop, because it needs a poll to complete. The
-    /// future may complete before the last messages from the actor have been handled.
+    /// addresses each time. Further addresses on that node take turns. An address that is neither used nor watched
+    /// causes no traffic.
+    ///
+    /// Create the future once, outside of any loop, because it needs a poll to complete. The future may complete before
+    /// the last messages from the actor have been handled.
     #[doc(alias = "monitor", alias = "watch", alias = "Terminated")]
     pub fn ended(&self) -> impl Future<Output = ()> + Send + use<M> {
         let remote = self.clone();

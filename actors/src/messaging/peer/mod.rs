@@ -275,6 +275,42 @@ impl Peer {
     ///
     /// The failure is kept in this handle, and a clone starts without it. A loop that gets a new handle for each
     /// message never sees this error.
+    ///
+    /// # Example
+    /// To know exactly which messages of a backfill have arrived, await each [`Sent`]:
+    ///
+    /// ```
+    /// # use actix_memberlist::prelude::*;
+    /// # use serde::{Deserialize, Serialize};
+    /// #[derive(actix::Message, PeerMessage, Serialize, Deserialize)]
+    /// #[rtype(result = "()")]
+    /// struct Row(u64);
+    ///
+    /// // Sends rows until one fails. Returns the rows that have certainly reached the handler's queue.
+    /// async fn backfill(peer: &Peer, rows: &[Row]) -> Vec<u64> {
+    ///     let mut delivered = Vec::new();
+    ///     for batch in rows.chunks(1000) {
+    ///         let mut pending = Vec::new();
+    ///         for row in batch {
+    ///             if let Ok(sent) = peer.send_wait(row).await {
+    ///                 pending.push((row.0, sent));
+    ///             }
+    ///         }
+    ///
+    ///         // A row can arrive although an earlier one has failed, so check the whole batch.
+    ///         let expected = delivered.len() + batch.len();
+    ///         for (id, sent) in pending {
+    ///             if sent.await.is_ok() {
+    ///                 delivered.push(id);
+    ///             }
+    ///         }
+    ///         if delivered.len() < expected {
+    ///             break;
+    ///         }
+    ///     }
+    ///     delivered
+    /// }
+    /// ```
     pub async fn send_wait<M: PeerMessage>(&self, message: &M) -> Result<Sent, SendError> {
         send_wait(self, message, &self.unseen_failures).await
     }
@@ -414,7 +450,11 @@ impl Peer {
     /// Sends untyped bytes over the link, like `SendReliable` in HashiCorp memberlist. Prefer
     /// [`send`](Self::send), which has the same guarantees.
     ///
-    /// The peer's [`Cluster::serve_bytes`](crate::Cluster::serve_bytes) handlers receive the bytes.
+    /// The peer's [`Cluster::serve_bytes`](crate::Cluster::serve_bytes) handlers receive the bytes. Untyped bytes carry
+    /// no trace context.
+    ///
+    /// With HashiCorp's wire protocol, the send completes when the message has been written, without an
+    /// acknowledgement.
     ///
     /// # Errors
     /// Returns the same errors as [`send`](Self::send).

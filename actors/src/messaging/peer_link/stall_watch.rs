@@ -1,6 +1,9 @@
 //! Detects a main connection that has silently stopped working, for example because a NAT gateway has forgotten it.
 //!
 //! The keepalive needs 15 s for that. This watch is quicker, but runs only while the link waits for the peer.
+//!
+//! The timeout doubles whenever a new connection stalls too, until the keepalive's 15 s are the shorter limit. During a
+//! handshake, or if only the bulk connection is silent, the limit is `tcp_timeout`.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};

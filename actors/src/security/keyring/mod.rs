@@ -56,6 +56,23 @@ const MAX_REPLACED: usize = 64;
 ///
 /// With a [keyring file](crate::ClusterBuilder::keyring_file), each change is saved before it takes effect.
 /// Methods that change the keyring then block until the write completes.
+///
+/// If an existing keyring file is not writable, the node starts, but a rotation fails on this node. If other users
+/// can read the file, the node logs a warning.
+///
+/// If a member refuses the key from the file, the node asks that member to prove that it has the configured key.
+/// Until the proof arrives, the node sends nothing in plaintext, and accepts no other traffic that is encrypted
+/// with the configured key. Without a keyring file, a node never switches between its configured keys.
+///
+/// # Encryption
+///
+/// A keyring holds at most 16 keys. The length of a key selects AES-128, AES-192 or AES-256, in GCM mode. Each
+/// start of a node derives its own key with HKDF-SHA256, so there is no limit on the amount of data that one
+/// cluster key may encrypt. Only the addressed instance of a node accepts a packet, and only once. The exception is
+/// a ping to a node whose instance the sender does not know.
+///
+/// The label and the key ID are authenticated, but not encrypted. A sender with a wrong label or key learns only
+/// that its label or key does not match. The refusing node logs the labels or key IDs of both sides.
 #[derive(Clone, Debug)]
 pub struct Keyring(Arc<KeyringState>);
 
@@ -129,7 +146,8 @@ impl Keyring {
     /// Removes a key, so that messages encrypted with it are refused. Removing an unknown key has no effect.
     ///
     /// Every connection that was opened with the key is closed. Links reconnect with the primary key and lose
-    /// no messages, but uploads in progress on those connections fail.
+    /// no messages, but uploads in progress on those connections fail with an unknown outcome. Within a second,
+    /// no message passes between this node and a host that has only the removed key.
     ///
     /// # Errors
     /// Returns [`KeyError::IsPrimary`] for the primary key, or [`KeyError::NotKept`] if the keyring file

@@ -31,6 +31,9 @@
 //! A node uses its certificate as both client and server. If the certificate has an extended key usage
 //! extension, that extension must therefore allow server *and* client authentication. Prefer elliptic-curve
 //! keys (ECDSA P-256 or Ed25519). Every handshake runs on the node's thread, and RSA is many times slower.
+//!
+//! A node warns about its certificate when the remaining validity is under 30 days, and also under a fifth of the
+//! certificate's lifetime. With [`Tls::with_configs`], there is no warning, finding or metric for the expiry.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

@@ -83,7 +83,8 @@ pub(super) struct Replacement {
 
 impl TestCluster {
     /// Replaces the replicas one at a time with replicas that run `app`, using [`Deploy::default`]. Returns
-    /// the `LeaveReport` of each replica that was stopped.
+    /// the `LeaveReport` of each replica that was stopped. A deploy of three replicas takes about 10 s of
+    /// virtual time, during which timers run.
     ///
     /// # Panics
     /// Panics under the same conditions as [`start`](Self::start).

@@ -55,6 +55,14 @@ const NODE_SEEDS_PER_TEST: u64 = 1 << 24;
 /// runs with the same random seed are identical. The application must use `actix::clock` or `tokio::time` to
 /// sleep, and [`Cluster::now`] to read the wall clock.
 ///
+/// Actors, `actix::spawn`, `handler_fn`, `keyed_on_threads` and `start_on_thread` run on the test's thread, and are
+/// paused and killed with their replica. A `tokio::spawn` task is not. Neither is a request to a router, unless you
+/// send it inside [`Replica::spawn`]. Real sockets and additional threads do not follow virtual time. The first replica
+/// does not wait 15 s for DNS.
+///
+/// A run is reproducible only if the application uses no other source of randomness or time. The random seed also
+/// determines session keys, and the ids and election timeouts of Raft voters.
+///
 /// Replicas are numbered from 0, oldest first. When a replica stops, the later replicas are renumbered.
 /// Methods that take a replica number panic if there is no such replica. Clones of a `TestCluster` control
 /// the same cluster, so one task can send traffic while another task deploys.
@@ -80,6 +88,26 @@ const NODE_SEEDS_PER_TEST: u64 = 1 << 24;
 ///
 /// TestCluster::run(1, all_replicas_are_replaced);
 /// ```
+///
+/// # The cost of a test
+/// The cost grows with the replicas and with the simulated duration. The table shows the CPU time of five simulated
+/// minutes on three idle replicas, on a Xeon core at 2.0 GHz:
+///
+/// | each replica runs | without optimization | with the repository's profile `optimized` |
+/// |---|---|---|
+/// | only the node | 1.5 s | 0.09 s |
+/// | a rate limiter | 1.6 s | 0.1 s |
+/// | a host of keyed actors with `keep_state` | 2.2 s | 0.15 s |
+/// | a job that is due every two seconds | 3.5 s | 0.5 s |
+///
+/// With `keep_state`, each start or stop of a replica adds about a second without optimization. An idle session store
+/// costs about as much as a rate limiter. A simulated hour takes at least a second with optimization, and 18 s without.
+/// To test a nightly job, [advance the clocks](Self::advance_clocks) to a minute before the job is due.
+///
+/// In `[profile.dev.package]`, set `opt-level = 2` and `debug-assertions = false` for `actix`, `actix-memberlist`,
+/// `actix-memberlist-services`, `memberlist-protocol` and `tokio`. That adds about three minutes to the first build on
+/// two cores. Level 1 gains much less, because a crate then calls the unoptimized generic code of its dependencies. If
+/// your tests use encryption, also copy the other lines of the profile `optimized`.
 #[derive(Clone)]
 pub struct TestCluster(Rc<TestClusterState>);
 

@@ -64,6 +64,7 @@ pub(crate) enum NodeCommand {
         #[arg(long)]
         agree: bool,
         /// Fail after this duration
+        // Unlike in settings, the unit `M` is accepted here, and means months.
         #[arg(long, value_name = "TIME", default_value = "60s", value_parser = humantime::parse_duration)]
         timeout: Duration,
     },

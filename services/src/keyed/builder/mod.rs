@@ -52,6 +52,10 @@ impl Services {
     /// make your storage reject writes from the older actor, or use fenced placement with
     /// [`fenced`](Services::fenced).
     ///
+    /// When one of ten hosts joins or leaves, about a tenth of the keys move. With more than about 100 hosts, the
+    /// 1,024 slots (shards of keys) are distributed unevenly. If two hosts cannot reach each other directly, keys
+    /// that are moving between them stay unavailable, and a warning names both hosts.
+    ///
     /// ```
     /// # use {actix::prelude::*, actix_memberlist::PeerMessage, actix_memberlist_services::Services};
     /// # use {serde::{Deserialize, Serialize}, std::time::Duration};
@@ -258,6 +262,8 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
 
     /// Adds a message type that the actors accept. The type's `KIND` must be at most 46 bytes long, which is
     /// checked at compile time.
+    ///
+    /// As usual in actix, a handler returns a plain struct in a `MessageResult`.
     pub fn handles<M: PeerMessage>(mut self) -> Self
     where
         A: Handler<M>,
@@ -291,6 +297,12 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// lease in fenced placement. Other keys do not wait for the actor.
     ///
     /// While a moving actor waits for its requests, it also begins new requests whose timeouts end before this one.
+    /// The other requests go to the key's next actor, so they may first wait for the key's slowest request. Beside
+    /// long polls of 15 s, a request of 4 s therefore needs a timeout of 20 s. If a request outlasts this limit, a
+    /// quick request whose timeout ends just after the limit can fail as not handled.
+    ///
+    /// An actor that stops for another reason, such as a deletion, begins no new request. Without fencing, the same
+    /// can apply to a move in the 30 s after a partition has healed.
     ///
     /// A leave allows the actors at least 60 % of its timeout, and their states must be sent within the first
     /// 75 %. With fenced placement, the remaining lease is between 60 % and 95 % of the lease duration.
@@ -309,6 +321,7 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     ///
     /// Replacing a state also ends the actor and its timers, and is not counted as a lost state. A host also
     /// evicts a state that has never changed if it cannot read that state.
+    /// A new state counts as unchanged, or *untouched*, until it changes after `started`.
     pub fn max_keys(mut self, max: usize) -> Self {
         self.max_keys = max;
         self
@@ -322,7 +335,7 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     ///
     /// Regardless of this setting, the states of one slot (a shard of keys) are limited to 4 MiB, and to a
     /// quarter of `max_message_size`. New keys are refused at seven eighths of that. One state may take three
-    /// quarters of what the other states leave of its slot.
+    /// quarters of what the other states leave of its slot, which is at most 3 MiB.
     pub fn max_state_bytes(mut self, max: usize) -> Self {
         self.max_state_bytes = max;
         self
@@ -332,8 +345,16 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// share of the keys. With [`keep_state`](Self::keep_state), the check also stops the rollout of a release that
     /// cannot read most of its peers' states. No check is added if the host cannot start.
     ///
+    /// Before its first readiness, a host samples the states of its peers, and warns if some are unreadable.
+    ///
     /// This is the usual way to add the check. Pass a [`Keyed`] to `add_readiness_check` yourself only if it
     /// came from [`Services::keys`].
+    ///
+    /// A new replica that is cut off from some of the old replicas gets no keys. With this check, the new replica stays
+    /// unready and names an old replica that it cannot reach, until the path works or that replica has gone. A dead
+    /// replica counts as gone only while the new replica reaches another old replica. If a path breaks during its first
+    /// handoffs, the new replica gives its keys back. Keys that have already crossed the broken path wait until the
+    /// path is repaired or the release is rolled back.
     pub fn with_readiness_check(mut self) -> Self {
         self.has_readiness_check = true;
         self

@@ -37,7 +37,8 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// saved state. If the actor has fields that cannot be saved, use [`keep_state_with`](Self::keep_state_with).
     ///
     /// A later release can add fields with `#[serde(default)]`. A host that cannot read a state keeps it, and
-    /// refuses the key's requests.
+    /// refuses the key's requests with an error that names the field. Only a state that has never changed can be
+    /// evicted instead.
     ///
     /// Set the state's lifetime with [`keep_for`](Self::keep_for). Without that, the state is deleted when the actor
     /// stops itself, or after the [idle timeout](Self::idle). This is not durable storage: two crashes in quick
@@ -61,6 +62,13 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// # }
     /// ```
     ///
+    /// # Changes to two keys
+    ///
+    /// Two keys are not saved together. If a handler debits its account and asks another key for the credit, a
+    /// crash can undo only the debit. Record the debit as a pending transfer in one request, and send the credit
+    /// after its response. Give each transfer an ID, so that you can retry the credit and the receiver can ignore
+    /// duplicates.
+    ///
     /// # One faulty replica
     ///
     /// The following holds while at most one replica is killed, paused, cut off or blocked. For a replica
@@ -71,6 +79,7 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// - A request that was in flight at the faulty replica can fail, also with an unknown outcome. Other
     ///   requests for its keys wait until the keys have moved, or until their timeout. Requests to the other
     ///   replicas succeed.
+    /// - A read overwrites no change, and a deleted state stays deleted, except as described under "Partitions".
     /// - After a failed start, the next actor continues from the last saved state.
     /// - Backups are restored without requests, as soon as a slot has an owner again. A leaving replica waits
     ///   until its states have two copies without it, or until its time is up. It gives each last copy to a
@@ -92,8 +101,10 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// its peer has returned, the peer continues from its own, older copies.
     ///
     /// **With best-effort placement, both sides of a partition can acknowledge changes.** This happens with
-    /// two replicas, if each side has at least two hosts, or after that minute. Replicas that are paused
-    /// together act like one side. When the partition heals, the copies are merged key by key:
+    /// two replicas, if each side has at least two hosts, or after that minute. Replicas that are starting, drained
+    /// or stopping do not count as hosts here. Replicas that are paused together act like one side.
+    ///
+    /// When the partition heals, the copies are merged key by key:
     ///
     /// - A change that only one side has made is kept. An untouched state loses against any change. A side
     ///   without a copy of a slot starts its keys afresh, so a change there conflicts with the old state. The
@@ -107,6 +118,17 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     ///   `conflict`.
     /// - In both rules, a change after the key's last request, such as that of a timer, has the time of that
     ///   request.
+    ///
+    /// Requests that are in flight during the merge can fail with an unknown outcome.
+    ///
+    /// A replica that has lost contact with its peers runs no actor until it has confirmed its keys, or continues
+    /// alone. If the machines of three of four replicas fail together, the survivor's keys and singletons pause for
+    /// about 35 s.
+    ///
+    /// After a process pause, a replica fires no timer that the key's next owner has cancelled, unless
+    /// `stopping` delays the stop, or an actor with `back_up_every` has run since its last save. A replica that is
+    /// declared dead because it is too slow can answer reads from outdated states until it learns that it was declared
+    /// dead.
     #[doc(alias = "backup", alias = "replication")]
     pub fn keep_state(self) -> Self
     where
@@ -279,6 +301,10 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// erases it when it changes the state, and logs that. The host cannot detect erased fields inside
     /// flattened structs, or in untagged or internally tagged enums.
     ///
+    /// A request that changes nothing keeps the unknown fields. The host logs the names of erased fields, and
+    /// counts the event `erased_fields`. If an actor responds with its state, a new field in the state also changes
+    /// the request's result.
+    ///
     /// For an old state of `keep_state`, declare `Old` with `json`, and give the new state another
     /// [`state_kind`](Self::state_kind). For an old state of `hand_over`, keep its declaration as it was.
     ///
@@ -322,11 +348,14 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// Restarts an actor on its new node as soon as its key has moved, without waiting for the next request.
     ///
     /// This keeps the actor's timers and subscriptions running. Set them up in [`Actor::started`], which runs
-    /// after the state is restored.
+    /// after the state is restored. To reset a timer, keep its `SpawnHandle` outside the state, and pass the handle to
+    /// `ctx.cancel_future`.
     ///
     /// A host starts at most 64 moved actors concurrently, and retries a failed start every five seconds.
     /// Without `keep_state` or `hand_over`, the actors are restarted without their state. Only
     /// [`keep_state`](Self::keep_state) also restarts them after a crash.
+    ///
+    /// While a host has lost contact with its peers, its timers wait.
     pub fn resume_after_move(mut self) -> Self {
         self.resumes_after_move = true;
         self

@@ -12,6 +12,9 @@ pub enum KeyedError {
     Never(NotHandled),
     /// The outcome is unknown: an actor may have handled the request. Retry only if the operation is
     /// idempotent.
+    ///
+    /// The request has timed out, the actor or its node has stopped before responding, the state could not be
+    /// saved, or the result could not be sent.
     #[error("outcome unknown: {0}")]
     Unknown(AskError),
 }

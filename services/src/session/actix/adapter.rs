@@ -90,6 +90,9 @@ pub(super) fn builder(store: ClusterSessionStore, key: Key) -> Builder {
 /// - While the replica is unsynced, or after it has left, a request that has cookies or saves a session fails immediately, with
 ///   status 503 and `Retry-After`.
 /// - A request that was in flight during a renewal or a logout does not set the old cookie again.
+///
+/// The session is saved after the handler. If a request fails because its session cannot be saved, the handler has
+/// therefore already run.
 #[derive(Clone)]
 #[must_use]
 pub struct ClusterSessionMiddleware {

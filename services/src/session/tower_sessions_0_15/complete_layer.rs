@@ -24,6 +24,29 @@ impl ClusterSessionStore {
     /// The cookie is `Secure`, `HttpOnly` and `SameSite=Strict`. Both the cookie and the session expire when the
     /// store's [TTL](crate::session::SessionOptions::ttl) has passed since the last change.
     ///
+    /// The session is saved after the handler. If a request fails because its session cannot be saved, the handler has
+    /// therefore already run.
+    ///
+    /// Do not put the store into a `CachingSessionStore`. As the cache, it chooses IDs that the database does not know,
+    /// so logins are lost. Behind a cache, the other replicas miss logouts.
+    ///
+    /// # Differences from actix-web
+    ///
+    /// - The session is loaded at its first access, and not when the request begins. Read it before a long wait or
+    ///   `end_where`, because it may be gone afterwards.
+    /// - An ID has 88 random bits, whereas a key of `actix-session` has 178. If an audit requires 128, also sign the
+    ///   cookie, with `with_signed` in [`map`](CompleteSessionLayer::map).
+    /// - `cycle_id` and `flush` end the old ID immediately. If the request is then aborted or has a 5xx status, its
+    ///   browser gets no new cookie. Call `cycle_id` after any slow work.
+    /// - A handler can store data after `flush`, which begins a new session.
+    /// - A write is dropped if its session expires during the request. So is a write after `clear`, if the cookie is
+    ///   invalid and the handler has not read the session.
+    /// - A request that reads an ended session removes its cookie. With `with_always_save`, any other request replaces
+    ///   that cookie with an empty session. A request that takes over a second does neither, because its browser may
+    ///   have logged in during that time.
+    /// - An unsynced replica still serves the routes that ignore the session, except with `with_always_save` or
+    ///   `axum-login`.
+    ///
     /// # Spawned tasks
     ///
     /// If a spawned task calls `save`, a login or a renewal can escape a concurrent logout, `end_where` or `end_all`. Leave

@@ -29,7 +29,7 @@ struct Receipt {
     points: Option<u32>,
 }
 
-/// The stored state of a cart, as docs/keyed-state.md predicts it.
+/// The stored state of a cart, as docs/services/keyed-actors.md#keeping-state predicts it.
 #[derive(Default)]
 struct Cart {
     items: Vec<u32>,

@@ -1,4 +1,4 @@
-//! The procedures of `docs/operations.md` that differ between the agent and an application.
+//! The procedures of `docs/operations/running.md` that differ between the agent and an application.
 
 use std::sync::atomic::AtomicBool;
 use std::thread;
@@ -39,7 +39,7 @@ fn commands_that_replace_the_agents_signals_work_in_an_application() {
     deployment.has_seeds = false;
     let [replica, other] = deployment.start(&[0, 1]).try_into().ok().unwrap();
     let info: Value = serde_json::from_str(&deployment.command(&other, "--json info")).unwrap();
-    let manual = include_str!("../../../../docs/operations.md");
+    let manual = include_str!("../../../../docs/operations/running.md");
 
     for (command, expected) in
         [("tags set NAME=VALUE", "NAME=VALUE"), ("join ADDRESS", "web-1"), ("metrics", "memberlist_ready 1")]

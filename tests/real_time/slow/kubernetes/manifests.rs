@@ -24,7 +24,7 @@ fn shipped_manifests_pass_strict_validation_and_the_restricted_pod_standard() {
         let error = validate(&misspelt).unwrap_err();
         assert!(error.contains(r#"unknown field "metadata.lables""#), "{file}: {error}");
     }
-    for page in ["docs/kubernetes.md", "docs/networks.md"] {
+    for page in ["docs/services/fencing.md", "docs/operations/networks.md"] {
         let text = fs::read_to_string(repository().join(page)).unwrap();
         let blocks: Vec<_> =
             text.split("```").filter_map(|block| block.strip_prefix("yaml\napiVersion:")).collect();

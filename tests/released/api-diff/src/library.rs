@@ -8,7 +8,7 @@ use serde_json::Value;
 /// The `format_version` of the JSON for which this program was written, and a version of Rust that writes it.
 pub(crate) const KNOWN_FORMAT: (u64, &str) = (57, "1.95");
 
-/// The modules and features that docs/stability.md excludes from the guarantee.
+/// The modules and features that docs/reference/stability.md excludes from the guarantee.
 const UNSTABLE: [&str; 6] = [
     "actix_memberlist::internal",
     "actix_memberlist_admin::internal",

@@ -12,6 +12,13 @@ async fn heal(cluster: &TestCluster) {
     sleep(secs(60)).await;
 }
 
+/// With best-effort placement, this holds for a minute, and then both sides accept changes. With only two replicas,
+/// or at least two on each side, both sides do so without that wait. Replicas that are starting, drained or stopping
+/// do not count.
+///
+/// A replica that has lost contact with its peers runs no actor until it has confirmed its keys, or continues alone.
+/// If the machines of three of four replicas fail together, the survivor's keys and singleton tasks pause for about
+/// 35 s.
 #[test]
 fn replica_that_is_cut_off_from_the_majority_acknowledges_nothing() {
     in_both_modes(async |cluster, lease_store| {
@@ -28,6 +35,7 @@ fn replica_that_is_cut_off_from_the_majority_acknowledges_nothing() {
     });
 }
 
+/// Requests that are in flight during the merge can fail with an unknown outcome.
 #[test]
 fn majority_wins_each_conflict_and_only_the_losing_states_are_counted() {
     TestCluster::run(1, async |cluster| {

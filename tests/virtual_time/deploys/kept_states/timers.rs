@@ -140,6 +140,8 @@ fn assert_no_timer_fires(interval: Option<Duration>, new: usize, before: impl As
     });
 }
 
+/// Such a timer can still fire if `stopping` delays the stop, or if an actor with `back_up_every` has run since its
+/// last save.
 #[test]
 fn paused_replica_fires_no_timer_that_the_next_owner_has_cancelled() {
     for interval in [None, Some(secs(1))] {

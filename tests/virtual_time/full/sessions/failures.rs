@@ -27,6 +27,8 @@ async fn acknowledged_changes_survive_a_crash_and_writes_resume(cluster: TestClu
     assert_everywhere(&cluster, &new, Some("joe"));
 }
 
+/// Logins and logouts wait for a failed replica until it is suspected or dead. For a lost machine, that usually takes
+/// one to three seconds.
 #[cluster_test(seeds = 3)]
 async fn acknowledged_changes_survive_the_loss_of_a_machine_with_two_replicas(cluster: TestCluster) {
     let [a, b, c, _, _] = start(&cluster).await;

@@ -52,6 +52,8 @@ async fn a_request_in_flight_does_not_carry_a_session_past_a_logout(cluster: Tes
     }
 }
 
+/// A session that one side has logged out remains usable on the other side until the copies merge. If all replicas of
+/// one side stop before that, and have no files, the logins and logouts of that side are lost.
 #[cluster_test(seeds = 3)]
 async fn writes_across_a_partition_do_not_revive_a_session(cluster: TestCluster) {
     let [a, b, _] = start(&cluster).await;

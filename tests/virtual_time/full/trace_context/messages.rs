@@ -30,7 +30,7 @@ fn serve_functions(node: &Cluster) {
 
 #[test]
 fn manual_shows_the_tested_adapter() {
-    assert!(include_str!("../../../../docs/tracing.md").contains(include_str!("adapter.rs")));
+    assert!(include_str!("../../../../docs/operations/tracing.md").contains(include_str!("adapter.rs")));
 }
 
 #[test]

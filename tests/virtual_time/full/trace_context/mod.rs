@@ -1,6 +1,6 @@
 //! Distributed tracing, as an in-memory OpenTelemetry exporter sees it.
 
-/// The adapter that `docs/tracing.md` shows.
+/// The adapter that `docs/operations/tracing.md` shows.
 mod adapter;
 mod cost;
 mod messages;

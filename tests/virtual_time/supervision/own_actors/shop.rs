@@ -1,4 +1,4 @@
-//! The supervised actor of `docs/supervision.md`.
+//! The supervised actor of `docs/reference/from-actors.md`.
 
 use std::collections::BTreeSet;
 use std::error::Error;

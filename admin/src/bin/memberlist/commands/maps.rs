@@ -212,7 +212,7 @@ fn format_value(value: &RawValue) -> String {
     }
 }
 
-/// Reads a file to import, or standard input if the path is `-`.
+/// Reads a file to import, or standard input if the path is `-`. The file may be in UTF-8 or UTF-16.
 fn read_import(path: &Path) -> io::Result<Vec<u8>> {
     let source: Box<dyn Read> =
         if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };

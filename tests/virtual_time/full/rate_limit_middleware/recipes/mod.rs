@@ -1,4 +1,4 @@
-//! Runs the recipes of `docs/rate-limits.md`. Each submodule is a copy of one code block.
+//! Runs the recipes of `docs/services/rate-limits.md`. Each submodule is a copy of one code block.
 
 mod login;
 mod users;
@@ -23,7 +23,7 @@ use self::login::{Login, LoginLimits};
 
 #[test]
 fn manual_contains_the_tested_recipes() {
-    let manual = include_str!("../../../../../docs/rate-limits.md");
+    let manual = include_str!("../../../../../docs/services/rate-limits.md");
     for recipe in [include_str!("login.rs"), include_str!("users.rs")] {
         assert!(manual.contains(&format!("```rust\n{recipe}```")), "{recipe}");
     }

@@ -1,0 +1,19 @@
+//! Runs the tests that the guide shows. Each submodule is a program of the guide, with the test that a reader appends.
+
+#[expect(dead_code, reason = "the test does not call `main`")]
+mod echo;
+mod greeter;
+
+#[test]
+fn programs_and_their_tests_are_those_of_the_guide() {
+    let testing = include_str!("../../docs/guide/testing.md");
+    let programs = [
+        (include_str!("guide/echo.rs"), include_str!("../../docs/guide/start-and-shutdown.md")),
+        (include_str!("guide/greeter.rs"), include_str!("../../docs/guide/messages.md")),
+    ];
+    for (source, page) in programs {
+        let (program, test) = source.split_once("\n#[cfg(test)]\n").unwrap();
+        assert!(page.contains(&format!("\n{program}```")), "{program}");
+        assert!(testing.contains(&format!("#[cfg(test)]\n{test}```")), "{test}");
+    }
+}
