@@ -1,7 +1,7 @@
 //! Runs the tests that the guide shows. Each submodule is a program of the guide, with the test that a reader appends.
 
-#[expect(dead_code, reason = "the test does not call `main`")]
 mod echo;
+#[expect(clippy::disallowed_methods, reason = "an application starts its own tasks")]
 mod greeter;
 
 #[test]
