@@ -3,7 +3,8 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
+use std::time::SystemTime;
 
 use actix_memberlist::network::{Binding, Connection, Dialing, Endpoint, Host, Network};
 
@@ -20,7 +21,7 @@ pub trait Alteration: Clone + Send + Sync + 'static {
     }
 
     /// Runs before each datagram is sent. Returns `false` to drop the datagram.
-    fn before_send(&self, _to: SocketAddr) -> io::Result<bool> {
+    fn before_send(&self, _datagram: &[u8], _from: SocketAddr, _to: SocketAddr) -> io::Result<bool> {
         Ok(true)
     }
 
@@ -34,9 +35,19 @@ pub trait Alteration: Clone + Send + Sync + 'static {
         from
     }
 
-    /// Returns a connection to use instead of dialling.
-    fn dialled(&self) -> Option<Box<dyn Connection>> {
-        None
+    /// Returns the stream to use in place of an accepted stream.
+    fn after_accept(
+        &self,
+        stream: Box<dyn Connection>,
+        _from: SocketAddr,
+        _to: SocketAddr,
+    ) -> Box<dyn Connection> {
+        stream
+    }
+
+    /// Replaces each dial of `endpoint`.
+    fn dial(&self, endpoint: &dyn Endpoint, to: SocketAddr) -> Dialing {
+        endpoint.dial(to)
     }
 }
 
@@ -61,6 +72,14 @@ impl<N: Network, A: Alteration> Network for Altered<N, A> {
     fn source_address(&self, to: IpAddr) -> Option<IpAddr> {
         self.0.source_address(to)
     }
+
+    fn time_of_day(&self) -> SystemTime {
+        self.0.time_of_day()
+    }
+
+    fn note_start(&self, name: &str, rng_seed: u64) -> u64 {
+        self.0.note_start(name, rng_seed)
+    }
 }
 
 struct AlteredEndpoint<A> {
@@ -84,19 +103,22 @@ impl<A: Alteration> Endpoint for AlteredEndpoint<A> {
     }
 
     fn try_send(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
-        let is_allowed = self.alteration.before_send(to)?;
+        let is_allowed = self.alteration.before_send(datagram, self.local_addr(), to)?;
         if is_allowed { self.inner.try_send(datagram, to) } else { Ok(()) }
+    }
+
+    fn poll_writable(&self, cx: &mut Context<'_>) -> Poll<()> {
+        self.inner.poll_writable(cx)
     }
 
     fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<io::Result<(Box<dyn Connection>, SocketAddr)>> {
         self.alteration.before_accept()?;
-        self.inner.poll_accept(cx).map_ok(|(stream, from)| (stream, self.alteration.source_of_stream(from)))
+        let (stream, from) = ready!(self.inner.poll_accept(cx))?;
+        let stream = self.alteration.after_accept(stream, from, self.local_addr());
+        Poll::Ready(Ok((stream, self.alteration.source_of_stream(from))))
     }
 
     fn dial(&self, to: SocketAddr) -> Dialing {
-        match self.alteration.dialled() {
-            Some(connection) => Box::pin(async move { Ok(connection) }),
-            None => self.inner.dial(to),
-        }
+        self.alteration.dial(&*self.inner, to)
     }
 }

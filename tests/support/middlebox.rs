@@ -3,16 +3,18 @@
 //! A forgotten connection carries nothing, and neither end sees an error. Datagrams and new connections work.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use actix_memberlist::network::memory::MemoryNetwork;
-use actix_memberlist::network::{Binding, Connection, Dialing, Endpoint, Host, Network};
+use actix_memberlist::network::{Connection, Dialing, Endpoint, Network};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
+
+use crate::altered_network::{Alteration, Altered};
 
 /// The dialling end of a connection, or `None` once the connection is forgotten.
 type Slot = Mutex<Option<Box<dyn Connection>>>;
@@ -30,7 +32,7 @@ struct Connections {
 
 impl Middlebox {
     pub fn in_front_of(&self, network: MemoryNetwork) -> impl Network + use<> {
-        Behind { inner: network, middlebox: self.clone() }
+        Altered(network, self.clone())
     }
 
     pub fn forget_connections(&self) {
@@ -53,67 +55,10 @@ impl Middlebox {
     }
 }
 
-/// A network or an endpoint that dials through a middlebox.
-struct Behind<T> {
-    inner: T,
-    middlebox: Middlebox,
-}
-
-impl Network for Behind<MemoryNetwork> {
-    fn bind(&self, addr: SocketAddr) -> Binding {
-        let binding = self.inner.bind(addr);
-        let middlebox = self.middlebox.clone();
-        Box::pin(async move {
-            let endpoint = Behind { inner: binding.await?, middlebox };
-            Ok(Arc::new(endpoint) as Arc<dyn Endpoint>)
-        })
-    }
-
-    fn host(&self) -> Host {
-        self.inner.host()
-    }
-
-    fn source_address(&self, to: IpAddr) -> Option<IpAddr> {
-        self.inner.source_address(to)
-    }
-
-    fn time_of_day(&self) -> SystemTime {
-        self.inner.time_of_day()
-    }
-
-    fn note_start(&self, name: &str, rng_seed: u64) -> u64 {
-        self.inner.note_start(name, rng_seed)
-    }
-}
-
-impl Endpoint for Behind<Arc<dyn Endpoint>> {
-    fn local_addr(&self) -> SocketAddr {
-        self.inner.local_addr()
-    }
-
-    fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.inner.poll_readable(cx)
-    }
-
-    fn try_recv(&self, buf: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-        self.inner.try_recv(buf)
-    }
-
-    fn try_send(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
-        self.inner.try_send(datagram, to)
-    }
-
-    fn poll_writable(&self, cx: &mut Context<'_>) -> Poll<()> {
-        self.inner.poll_writable(cx)
-    }
-
-    fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<io::Result<(Box<dyn Connection>, SocketAddr)>> {
-        self.inner.poll_accept(cx)
-    }
-
-    fn dial(&self, to: SocketAddr) -> Dialing {
-        let dialing = self.inner.dial(to);
-        let middlebox = self.middlebox.clone();
+impl Alteration for Middlebox {
+    fn dial(&self, endpoint: &dyn Endpoint, to: SocketAddr) -> Dialing {
+        let dialing = endpoint.dial(to);
+        let middlebox = self.clone();
         Box::pin(async move { Ok(middlebox.track(dialing.await?)) })
     }
 }

@@ -6,10 +6,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
-use std::time::SystemTime;
 
-use actix_memberlist::network::{Binding, Connection, Dialing, Endpoint, Network};
+use actix_memberlist::network::{Connection, Dialing, Endpoint, Network};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::altered_network::{Alteration, Altered};
 
 /// The largest payload that passes.
 const MAX_PAYLOAD: usize = 1350;
@@ -31,7 +32,7 @@ impl BlackHoles {
 
     /// Wraps the network of one node. All nodes of a test need such a network.
     pub fn on<N: Network>(&self, inner: N) -> impl Network + use<N> {
-        Narrowed { inner, holes: self.clone() }
+        Altered(inner, self.clone())
     }
 
     fn drops(&self, ends: [SocketAddr; 2], len: usize) -> bool {
@@ -44,51 +45,24 @@ impl BlackHoles {
     }
 }
 
-/// A network or an endpoint.
-struct Narrowed<T> {
-    inner: T,
-    holes: BlackHoles,
-}
-
-impl<N: Network> Network for Narrowed<N> {
-    fn bind(&self, addr: SocketAddr) -> Binding {
-        let binding = self.inner.bind(addr);
-        let holes = self.holes.clone();
-        Box::pin(async move { Ok(Arc::new(Narrowed { inner: binding.await?, holes }) as Arc<dyn Endpoint>) })
+impl Alteration for BlackHoles {
+    fn before_send(&self, datagram: &[u8], from: SocketAddr, to: SocketAddr) -> io::Result<bool> {
+        Ok(!self.drops([from, to], datagram.len()))
     }
 
-    fn time_of_day(&self) -> SystemTime {
-        self.inner.time_of_day()
-    }
-}
-
-impl Endpoint for Narrowed<Arc<dyn Endpoint>> {
-    fn local_addr(&self) -> SocketAddr {
-        self.inner.local_addr()
-    }
-
-    fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.inner.poll_readable(cx)
+    fn after_accept(
+        &self,
+        stream: Box<dyn Connection>,
+        from: SocketAddr,
+        to: SocketAddr,
+    ) -> Box<dyn Connection> {
+        self.narrow(stream, [from, to])
     }
 
-    fn try_recv(&self, buf: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-        self.inner.try_recv(buf)
-    }
-
-    fn try_send(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
-        let is_dropped = self.holes.drops([self.local_addr(), to], datagram.len());
-        if is_dropped { Ok(()) } else { self.inner.try_send(datagram, to) }
-    }
-
-    fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<io::Result<(Box<dyn Connection>, SocketAddr)>> {
-        let narrow = |(stream, from)| (self.holes.narrow(stream, [self.local_addr(), from]), from);
-        self.inner.poll_accept(cx).map_ok(narrow)
-    }
-
-    fn dial(&self, to: SocketAddr) -> Dialing {
-        let dialing = self.inner.dial(to);
-        let holes = self.holes.clone();
-        let ends = [self.local_addr(), to];
+    fn dial(&self, endpoint: &dyn Endpoint, to: SocketAddr) -> Dialing {
+        let dialing = endpoint.dial(to);
+        let holes = self.clone();
+        let ends = [endpoint.local_addr(), to];
         Box::pin(async move { Ok(holes.narrow(dialing.await?, ends)) })
     }
 }

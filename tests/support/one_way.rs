@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::task::{Context, Poll};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use actix_memberlist::network::{Binding, Connection, Dialing, Endpoint, Network};
+use actix_memberlist::network::{Dialing, Endpoint, Network};
 use actix_memberlist::testing::memory::MemoryNetwork;
 use tokio::time::Instant;
+
+use crate::altered_network::{Alteration, Altered};
 
 /// How long a firewall admits replies after a datagram. This is the default of Linux's connection tracking.
 const FLOW_TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,68 +27,71 @@ pub enum Blocked {
     Outbound,
 }
 
-/// An in-memory network with one-way firewalls. All nodes of a test must use clones of the same value.
+/// The one-way firewalls of an in-memory network. Clones share the firewalls.
 #[derive(Clone)]
-pub struct OneWayNetwork {
+pub struct Firewalls {
     inner: MemoryNetwork,
-    firewalls: Arc<Mutex<Firewalls>>,
+    state: Arc<Mutex<State>>,
 }
 
-impl OneWayNetwork {
+impl Firewalls {
     /// Wraps `inner`, whose own faults still apply.
     pub fn new(inner: &MemoryNetwork) -> Self {
-        Self { inner: inner.clone(), firewalls: Arc::default() }
+        Self { inner: inner.clone(), state: Arc::default() }
+    }
+
+    /// Returns the network behind the firewalls. All nodes of a test must use it.
+    pub fn network(&self) -> impl Network + use<> {
+        Altered(self.inner.clone(), self.clone())
     }
 
     /// Sets the firewall of the host at `addr`. `None` removes the firewall. Open streams are not affected.
     pub fn block(&self, addr: SocketAddr, blocked: Option<Blocked>) {
         match blocked {
-            Some(blocked) => self.firewalls().rules.insert(addr, blocked),
-            None => self.firewalls().rules.remove(&addr),
+            Some(blocked) => self.state().rules.insert(addr, blocked),
+            None => self.state().rules.remove(&addr),
         };
     }
 
     /// Sets whether traffic that `from` begins is dropped on its way to `to`. Open streams are not affected.
     pub fn block_path(&self, from: SocketAddr, to: SocketAddr, is_blocked: bool) {
         if is_blocked {
-            self.firewalls().blocked_paths.insert((from, to));
+            self.state().blocked_paths.insert((from, to));
         } else {
-            self.firewalls().blocked_paths.remove(&(from, to));
+            self.state().blocked_paths.remove(&(from, to));
         }
     }
 
-    fn firewalls(&self) -> MutexGuard<'_, Firewalls> {
-        self.firewalls.lock().expect("lock poisoned")
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("lock poisoned")
     }
 }
 
-impl Network for OneWayNetwork {
-    fn bind(&self, addr: SocketAddr) -> Binding {
-        let network = self.clone();
-        Box::pin(async move {
-            let inner = network.inner.bind(addr).await?;
-            Ok(Arc::new(OneWayEndpoint { inner, network }) as Arc<dyn Endpoint>)
-        })
+impl Alteration for Firewalls {
+    fn before_send(&self, _: &[u8], from: SocketAddr, to: SocketAddr) -> io::Result<bool> {
+        Ok(self.state().pass_datagram(from, to))
     }
 
-    fn time_of_day(&self) -> SystemTime {
-        self.inner.time_of_day()
-    }
+    fn dial(&self, endpoint: &dyn Endpoint, to: SocketAddr) -> Dialing {
+        if self.state().may_initiate(endpoint.local_addr(), to) {
+            return endpoint.dial(to);
+        }
 
-    fn note_start(&self, name: &str, rng_seed: u64) -> u64 {
-        self.inner.note_start(name, rng_seed)
+        // `MemoryNetwork::heal` may have plugged the address in since the previous dial.
+        self.inner.unplug(BLACK_HOLE);
+        endpoint.dial(BLACK_HOLE)
     }
 }
 
 #[derive(Default)]
-struct Firewalls {
+struct State {
     rules: BTreeMap<SocketAddr, Blocked>,
     blocked_paths: BTreeSet<(SocketAddr, SocketAddr)>,
     /// When the latest datagram passed, by source and destination.
     flows: BTreeMap<(SocketAddr, SocketAddr), Instant>,
 }
 
-impl Firewalls {
+impl State {
     fn may_initiate(&self, from: SocketAddr, to: SocketAddr) -> bool {
         self.rules.get(&from) != Some(&Blocked::Outbound)
             && self.rules.get(&to) != Some(&Blocked::Inbound)
@@ -101,47 +105,5 @@ impl Firewalls {
             self.flows.insert((from, to), Instant::now());
         }
         passes
-    }
-}
-
-struct OneWayEndpoint {
-    inner: Arc<dyn Endpoint>,
-    network: OneWayNetwork,
-}
-
-impl Endpoint for OneWayEndpoint {
-    fn local_addr(&self) -> SocketAddr {
-        self.inner.local_addr()
-    }
-
-    fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.inner.poll_readable(cx)
-    }
-
-    fn try_recv(&self, buf: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-        self.inner.try_recv(buf)
-    }
-
-    fn try_send(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
-        let passes = self.network.firewalls().pass_datagram(self.local_addr(), to);
-        if passes { self.inner.try_send(datagram, to) } else { Ok(()) }
-    }
-
-    fn poll_writable(&self, cx: &mut Context<'_>) -> Poll<()> {
-        self.inner.poll_writable(cx)
-    }
-
-    fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<io::Result<(Box<dyn Connection>, SocketAddr)>> {
-        self.inner.poll_accept(cx)
-    }
-
-    fn dial(&self, to: SocketAddr) -> Dialing {
-        if self.network.firewalls().may_initiate(self.local_addr(), to) {
-            return self.inner.dial(to);
-        }
-
-        // `MemoryNetwork::heal` may have plugged the address in since the previous dial.
-        self.network.inner.unplug(BLACK_HOLE);
-        self.inner.dial(BLACK_HOLE)
     }
 }

@@ -22,7 +22,7 @@ use crate::real_time::application::{command, serve_node};
 struct NoUdp(Arc<AtomicBool>);
 
 impl Alteration for NoUdp {
-    fn before_send(&self, _: SocketAddr) -> io::Result<bool> {
+    fn before_send(&self, _: &[u8], _: SocketAddr, _: SocketAddr) -> io::Result<bool> {
         Ok(!self.0.load(Relaxed))
     }
 }

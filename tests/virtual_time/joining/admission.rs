@@ -6,13 +6,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::task::{Context as Cx, Poll};
 
-use actix_memberlist::network::{Binding, Connection, Host, Interface, Network, SystemNetwork};
+use actix_memberlist::network::{Connection, Dialing, Endpoint, Host, Interface, Network, SystemNetwork};
 use actix_memberlist::testing::memory::Link;
 use actix_memberlist::{
     Cluster, Config, JoinError, MemberState, Refusal, StartError, Until, VersionRange, Wire,
 };
 use memberlist_tests::altered_network::{Alteration, Altered};
 use memberlist_tests::loopback::started;
+use memberlist_tests::moving_host::{Machine, anywhere};
 use memberlist_tests::{World, addr, ms, paused, secs};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -260,8 +261,9 @@ impl AsyncWrite for HalfClosed {
 struct HalfClosing(&'static [u8]);
 
 impl Alteration for HalfClosing {
-    fn dialled(&self) -> Option<Box<dyn Connection>> {
-        Some(Box::new(HalfClosed(self.0)))
+    fn dial(&self, _: &dyn Endpoint, _: SocketAddr) -> Dialing {
+        let connection: Box<dyn Connection> = Box::new(HalfClosed(self.0));
+        Box::pin(async { Ok(connection) })
     }
 }
 
@@ -282,19 +284,6 @@ fn a_peer_that_is_refused_while_it_still_writes_reads_the_reason() {
     });
 }
 
-/// A network with host interfaces that the test defines.
-struct On<N>(N, Host);
-
-impl<N: Network> Network for On<N> {
-    fn bind(&self, addr: SocketAddr) -> Binding {
-        self.0.bind(addr)
-    }
-
-    fn host(&self) -> Host {
-        self.1.clone()
-    }
-}
-
 fn host(ips: &[&str]) -> Host {
     let interface = |ip: &&str| Interface { name: "eth".into(), ip: ip.parse().expect("an IP"), up: true };
     Host { routed: Vec::new(), interfaces: ips.iter().map(interface).collect() }
@@ -304,10 +293,8 @@ fn host(ips: &[&str]) -> Host {
 fn node_bound_to_all_interfaces_advertises_a_host_address() {
     paused(async {
         let world = World::new(1, Config::lan());
-        let start = |host| {
-            let anywhere = "0.0.0.0:7946".parse().expect("an address");
-            world.builder(0).bind(anywhere).network(On(world.network.clone(), host)).start()
-        };
+        let start =
+            |host| world.builder(0).bind(anywhere()).network(Machine::new(&world, &[0], host)).start();
         let node = start(host(&["127.0.0.1", "169.254.0.1", "192.168.7.7"])).await.expect("the node starts");
         assert_eq!(node.view().local().addr, "192.168.7.7:7946".parse().expect("an address"));
 

@@ -4,16 +4,16 @@ use actix_memberlist::testing::memory::{Link, Sidecar};
 use actix_memberlist::{ClusterBuilder, Config, JoinState, MemberState};
 use actix_memberlist_services::Services;
 use memberlist_tests::campaign::spawn;
-use memberlist_tests::one_way::{Blocked, OneWayNetwork};
+use memberlist_tests::one_way::{Blocked, Firewalls};
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use tokio::time::{sleep, timeout};
 
 /// Returns three ready replicas, and a builder for a fourth. `adapt` applies to all of them.
-async fn cluster(adapt: fn(ClusterBuilder) -> ClusterBuilder) -> (World, OneWayNetwork, ClusterBuilder) {
+async fn cluster(adapt: fn(ClusterBuilder) -> ClusterBuilder) -> (World, Firewalls, ClusterBuilder) {
     let mut world = World::new(1, Config::lan());
-    let network = OneWayNetwork::new(&world.network);
+    let firewalls = Firewalls::new(&world.network);
     let builder = |world: &World| {
-        adapt(world.builder(world.nodes.len()).network(network.clone()).seeds([0, 1, 2].map(seed)))
+        adapt(world.builder(world.nodes.len()).network(firewalls.network()).seeds([0, 1, 2].map(seed)))
     };
     for _ in 0..3 {
         world.add(builder(&world)).await;
@@ -21,7 +21,7 @@ async fn cluster(adapt: fn(ClusterBuilder) -> ClusterBuilder) -> (World, OneWayN
     sleep(secs(10)).await;
 
     let builder = builder(&world);
-    (world, network, builder)
+    (world, firewalls, builder)
 }
 
 fn is_ready(world: &World) -> bool {
@@ -33,8 +33,8 @@ fn replica_that_nobody_can_dial_is_unready_and_runs_no_job_until_its_firewall_op
     let transports: [fn(ClusterBuilder) -> ClusterBuilder; 2] = [|node| node, |node| node.tcp_only(true)];
     for transport in transports {
         paused(async move {
-            let (mut world, network, builder) = cluster(transport).await;
-            network.block(addr(3), Some(Blocked::Inbound));
+            let (mut world, firewalls, builder) = cluster(transport).await;
+            firewalls.block(addr(3), Some(Blocked::Inbound));
             world.add(builder).await;
             let services = Services::start(&world.nodes[3]).await.unwrap();
             let job = spawn(async move { services.while_claimed("job", async || ()).await });
@@ -47,7 +47,7 @@ fn replica_that_nobody_can_dial_is_unready_and_runs_no_job_until_its_firewall_op
             assert!(matches!(state, JoinState::Unreachable { .. }), "{state}");
             assert!(state.to_string().contains(&format!("peers try to reach it at {}", addr(3))), "{state}");
 
-            network.block(addr(3), None);
+            firewalls.block(addr(3), None);
             world.wait_until(secs(15), is_ready).await.unwrap();
             world.wait_until(secs(2), |world| world.state(0, 3) == Some(MemberState::Alive)).await.unwrap();
             timeout(secs(60), job).await.unwrap().unwrap().unwrap();
@@ -59,9 +59,9 @@ fn replica_that_nobody_can_dial_is_unready_and_runs_no_job_until_its_firewall_op
 fn peers_that_cannot_dial_do_not_keep_a_healthy_replica_unready() {
     for healthy in 0..3 {
         paused(async move {
-            let (mut world, network, builder) = cluster(|node| node).await;
+            let (mut world, firewalls, builder) = cluster(|node| node).await;
             for broken in (0..3).filter(|peer| *peer != healthy) {
-                network.block(addr(broken), Some(Blocked::Outbound));
+                firewalls.block(addr(broken), Some(Blocked::Outbound));
             }
             world.add(builder).await;
             world.wait_until(secs(1), is_ready).await.unwrap();
@@ -72,8 +72,8 @@ fn peers_that_cannot_dial_do_not_keep_a_healthy_replica_unready() {
 #[test]
 fn older_peers_are_not_asked_to_dial() {
     paused(async {
-        let (mut world, network, builder) = cluster(|node| node.max_wire_version(4)).await;
-        network.block(addr(3), Some(Blocked::Inbound));
+        let (mut world, firewalls, builder) = cluster(|node| node.max_wire_version(4)).await;
+        firewalls.block(addr(3), Some(Blocked::Inbound));
         world.add(builder.max_wire_version(5)).await;
         world.wait_until(ms(100), is_ready).await.unwrap();
     });
@@ -82,7 +82,7 @@ fn older_peers_are_not_asked_to_dial() {
 #[test]
 fn replica_behind_a_slow_link_is_not_taken_for_unreachable() {
     paused(async {
-        let (mut world, _network, builder) = cluster(|node| node).await;
+        let (mut world, _firewalls, builder) = cluster(|node| node).await;
         let slow = Link { latency: ms(900)..ms(901), ..Link::default() };
         world.network.set_inward(addr(3), Some(slow.clone()));
         world.network.set_outward(addr(3), Some(slow));
@@ -97,7 +97,7 @@ async fn connections_of_a_join(
     has_mesh: bool,
     wire_version: u8,
 ) -> u64 {
-    let (mut world, _network, builder) = cluster(adapt).await;
+    let (mut world, _firewalls, builder) = cluster(adapt).await;
     for node in (0..4).filter(|_| has_mesh) {
         world.network.set_sidecar(addr(node), Some(Sidecar::Running));
     }

@@ -209,7 +209,7 @@ impl Alteration for WindowsErrors {
         self.tell(&self.waiting)
     }
 
-    fn before_send(&self, to: SocketAddr) -> io::Result<bool> {
+    fn before_send(&self, _: &[u8], _: SocketAddr, to: SocketAddr) -> io::Result<bool> {
         if self.closed().contains(&to) {
             self.waiting.fetch_add(1, Relaxed);
             return Ok(false);

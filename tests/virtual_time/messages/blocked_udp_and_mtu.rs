@@ -3,16 +3,11 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::io;
-use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::task::{Context as Cx, Poll};
 use std::time::Duration;
 
 use actix::Message;
-use actix_memberlist::network::memory::{Link, MemoryNetwork};
-use actix_memberlist::network::{Binding, Connection, Dialing, Endpoint, Network};
+use actix_memberlist::network::memory::Link;
 use actix_memberlist::{
     Cluster, Config, FromPeer, Key, MemberState, NodeId, PeerMessage, SendError, Until, UserBytes, Wire,
 };
@@ -21,6 +16,7 @@ use futures_util::future::join_all;
 use memberlist_protocol::wire::message::{Message as Said, UserBroadcast};
 use memberlist_tests::forged::packet;
 use memberlist_tests::members::with_cluster;
+use memberlist_tests::moving_host::{Machine, anywhere, eth, host};
 use memberlist_tests::recorder::Recorder;
 use memberlist_tests::{World, addr, ms, paused, secs};
 use serde::{Deserialize, Serialize};
@@ -386,59 +382,6 @@ fn long_broadcast_of_an_earlier_release_is_passed_on() {
     });
 }
 
-/// The network of a host whose source address differs from its advertised address.
-struct TwoAddresses {
-    network: MemoryNetwork,
-    source_addr: SocketAddr,
-}
-
-/// The endpoints of a host with two addresses. Both receive datagrams.
-struct TwoEndpoints {
-    /// Accepts streams.
-    advertised: Arc<dyn Endpoint>,
-    /// Sends datagrams and dials.
-    source: Arc<dyn Endpoint>,
-}
-
-impl Network for TwoAddresses {
-    fn bind(&self, addr: SocketAddr) -> Binding {
-        let advertised = self.network.bind(addr);
-        let source = self.network.bind(self.source_addr);
-        Box::pin(async move {
-            let endpoints = TwoEndpoints { advertised: advertised.await?, source: source.await? };
-            Ok(Arc::new(endpoints) as Arc<dyn Endpoint>)
-        })
-    }
-}
-
-impl Endpoint for TwoEndpoints {
-    fn local_addr(&self) -> SocketAddr {
-        self.advertised.local_addr()
-    }
-
-    fn poll_readable(&self, cx: &mut Cx<'_>) -> Poll<io::Result<()>> {
-        let advertised = self.advertised.poll_readable(cx);
-        let source = self.source.poll_readable(cx);
-        if advertised.is_ready() { advertised } else { source }
-    }
-
-    fn try_recv(&self, buf: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-        self.advertised.try_recv(buf).or_else(|_| self.source.try_recv(buf))
-    }
-
-    fn try_send(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
-        self.source.try_send(datagram, to)
-    }
-
-    fn poll_accept(&self, cx: &mut Cx<'_>) -> Poll<io::Result<(Box<dyn Connection>, SocketAddr)>> {
-        self.advertised.poll_accept(cx)
-    }
-
-    fn dial(&self, to: SocketAddr) -> Dialing {
-        self.source.dial(to)
-    }
-}
-
 #[test]
 fn member_that_sends_from_another_address_is_known_by_its_name() {
     for key in [false, true] {
@@ -447,8 +390,9 @@ fn member_that_sends_from_another_address_is_known_by_its_name() {
             for i in 0..4 {
                 let mut node = world.builder(i);
                 if i == 1 {
-                    node =
-                        node.network(TwoAddresses { network: world.network.clone(), source_addr: addr(99) });
+                    // The host sends and dials from its first interface.
+                    let machine = Machine::new(&world, &[1, 99], host(&[eth(99), eth(1)]));
+                    node = node.network(machine).bind(anywhere()).advertise(addr(1));
                 }
                 if key {
                     node = node.key(Key::from_bytes(&[3; 32]).expect("a key"));

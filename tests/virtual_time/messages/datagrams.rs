@@ -315,7 +315,7 @@ struct BrieflyFull {
 }
 
 impl Alteration for BrieflyFull {
-    fn before_send(&self, _: SocketAddr) -> io::Result<bool> {
+    fn before_send(&self, _: &[u8], _: SocketAddr, _: SocketAddr) -> io::Result<bool> {
         if self.is_full.swap(false, Relaxed) { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(true) }
     }
 }

@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use memberlist_protocol::snapshot::Snapshot;
 use memberlist_tests::addr;
 use memberlist_tests::campaign::{Findings, Rng, Script, narrate};
-use memberlist_tests::one_way::OneWayNetwork;
+use memberlist_tests::one_way::Firewalls;
 use rand::RngExt;
 
 use super::checks::Verdict;
@@ -34,7 +34,7 @@ pub struct Campaign {
     /// The runs of the scheduled job since replicas last stopped or had an excuse.
     pub occurrences: Occurrences,
     pub replicas: Vec<Replica>,
-    pub firewalls: OneWayNetwork,
+    pub firewalls: Firewalls,
     network: MemoryNetwork,
     leases: MemoryLeaseStore,
     rejoin_files: BTreeMap<usize, MemoryStore>,
@@ -54,7 +54,7 @@ impl Campaign {
             dns: Dns::new(&plan),
             occurrences: Occurrences::default(),
             replicas: Vec::new(),
-            firewalls: OneWayNetwork::new(&network),
+            firewalls: Firewalls::new(&network),
             network,
             leases: MemoryLeaseStore::default(),
             rejoin_files: BTreeMap::new(),
@@ -150,7 +150,7 @@ impl Campaign {
         let builder = self
             .builder_from_env(host, defect)
             .bind_addr(bind_addr)
-            .network(self.firewalls.clone())
+            .network(self.firewalls.network())
             .resolver(self.dns.resolver(host, defect))
             .arbiter(Arbiter::current())
             .without_watchdog();
