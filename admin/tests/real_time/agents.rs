@@ -2,27 +2,33 @@
 
 use std::fmt::Debug;
 use std::fs::File;
-use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use memberlist_tests::loopback::PATIENT_SETTINGS;
+use memberlist_tests::directory::Directory;
+use memberlist_tests::loopback::{PATIENT_SETTINGS, WAIT_LIMIT};
 use memberlist_tests::process::{Process, Signal};
 use serde_json::Value;
 
-/// Timeout for each expected change.
-const TIMEOUT: Duration = Duration::from_secs(60);
+/// Returns a CLI command that inherits no `MEMBERLIST_*` variables.
+pub(crate) fn program() -> Command {
+    let mut program = Command::new(env!("CARGO_BIN_EXE_memberlist"));
+    for (name, _) in std::env::vars_os() {
+        if name.to_string_lossy().starts_with("MEMBERLIST_") {
+            program.env_remove(name);
+        }
+    }
+    program
+}
 
 /// A temporary directory for the sockets and files of one test.
-pub(crate) struct TestDir(PathBuf);
+pub(crate) struct TestDir(Directory);
 
 impl TestDir {
-    pub(crate) fn new(name: &str) -> Self {
-        let path = std::env::temp_dir().join(format!("memberlist-{name}-{}", std::process::id()));
-        std::fs::create_dir_all(&path).unwrap();
-        let dir = Self(path);
+    pub(crate) fn new() -> Self {
+        let dir = Self(Directory::new());
         dir.make_key();
-        std::fs::write(dir.file("patient.toml"), format!("[cluster]\n{PATIENT_SETTINGS}")).unwrap();
+        dir.0.write("patient.toml", format!("[cluster]\n{PATIENT_SETTINGS}"));
         dir
     }
 
@@ -38,18 +44,13 @@ impl TestDir {
     }
 
     pub(crate) fn file(&self, name: &str) -> String {
-        self.0.join(name).to_str().unwrap().to_owned()
+        self.0.file(name).to_str().unwrap().to_owned()
     }
 
-    /// Returns a CLI command that inherits no `MEMBERLIST_*` variables.
+    /// Returns a CLI command that has its sockets in this directory.
     pub(crate) fn program(&self) -> Command {
-        let mut program = Command::new(env!("CARGO_BIN_EXE_memberlist"));
-        for (name, _) in std::env::vars_os() {
-            if name.to_string_lossy().starts_with("MEMBERLIST_") {
-                program.env_remove(name);
-            }
-        }
-        program.env("XDG_RUNTIME_DIR", &self.0);
+        let mut program = program();
+        program.env("XDG_RUNTIME_DIR", self.0.path());
         program
     }
 
@@ -96,17 +97,11 @@ impl TestDir {
     }
 }
 
-impl Drop for TestDir {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
-}
-
 /// Waits until `missing` returns `None`. Any other result describes what is still wrong, and is shown on a timeout.
 pub(crate) fn wait_until<T: Debug>(mut missing: impl FnMut() -> Option<T>) {
     let begin = Instant::now();
     while let Some(missing) = missing() {
-        assert!(begin.elapsed() < TIMEOUT, "{missing:?}");
+        assert!(begin.elapsed() < WAIT_LIMIT, "{missing:?}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }

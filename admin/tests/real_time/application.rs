@@ -1,7 +1,6 @@
 //! Tests of CLI commands against a node embedded in an application.
 
 use std::net::SocketAddr;
-use std::process::Command;
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -15,7 +14,7 @@ use memberlist_tests::loopback::{WAIT_LIMIT, local};
 
 use crate::TOKEN;
 use crate::kept_states::{add, carts};
-use crate::real_time::agents::wait_until;
+use crate::real_time::agents::{program, wait_until};
 
 /// Serves the routes of a new node on a background thread.
 fn serve() -> SocketAddr {
@@ -51,12 +50,8 @@ pub(crate) fn serve_node<T>(start: impl AsyncFnOnce() -> (Cluster, T) + Send + '
 
 /// Runs a CLI command against `addr`, and returns the exit status and the combined output.
 pub(crate) fn command(addr: SocketAddr, token: &str, args: &[&str]) -> (i32, String) {
-    let mut program = Command::new(env!("CARGO_BIN_EXE_memberlist"));
-    for name in ["MEMBERLIST_NODE", "MEMBERLIST_SOCKET", "MEMBERLIST_TOKEN_FILE"] {
-        program.env_remove(name);
-    }
     let url = format!("http://{addr}/cluster");
-    let output = program.env("MEMBERLIST_TOKEN", token).args(["--url", &url]).args(args).output().unwrap();
+    let output = program().env("MEMBERLIST_TOKEN", token).args(["--url", &url]).args(args).output().unwrap();
     let printed = [output.stdout, output.stderr].concat();
     (output.status.code().unwrap(), String::from_utf8(printed).unwrap())
 }

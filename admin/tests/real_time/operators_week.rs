@@ -11,7 +11,7 @@ use crate::real_time::agents::{Agent, TestDir, count, first_line, wait_until};
 
 #[test]
 fn commands_work_and_status_is_green_in_tcp_only_mode() {
-    let dir = TestDir::new("tcp-only");
+    let dir = TestDir::new();
     let settings = dir.file("tcp.toml");
     std::fs::write(&settings, "tcp_only = true\n").unwrap();
     let n1 = Agent::start(&dir, "n1", "127.0.0.1:0", &["--tcp-only"]);
@@ -36,7 +36,7 @@ fn commands_work_and_status_is_green_in_tcp_only_mode() {
 
 #[test]
 fn tcp_only_variable_overrides_the_file_and_rejects_other_values() {
-    let dir = TestDir::new("tcp-variable");
+    let dir = TestDir::new();
     let settings = dir.file("tcp.toml");
     std::fs::write(&settings, "tcp_only = true\n").unwrap();
     let agent = |value: &str| {
@@ -60,7 +60,7 @@ fn tcp_only_variable_overrides_the_file_and_rejects_other_values() {
 
 #[test]
 fn commands_do_each_task_of_an_operators_week() {
-    let dir = TestDir::new("week");
+    let dir = TestDir::new();
     let nobody = dir.ask(&["members"]);
     assert_eq!(nobody.status.code(), Some(3), "no node is running yet");
 
@@ -234,7 +234,7 @@ fn friday(dir: &TestDir, agents: &mut [Agent; 5]) {
 
 #[test]
 fn sighup_reloads_certificates_and_log_levels_and_logs_what_needs_a_restart() {
-    let dir = TestDir::new("reload");
+    let dir = TestDir::new();
     let until_log = |name: &str, wanted: &str| {
         wait_until(|| Some(dir.log(name)).filter(|log| !log.contains(wanted)));
     };
@@ -279,7 +279,7 @@ fn sighup_reloads_certificates_and_log_levels_and_logs_what_needs_a_restart() {
 
 #[test]
 fn renewed_certificates_are_loaded_without_a_signal() {
-    let dir = TestDir::new("renewed");
+    let dir = TestDir::new();
     let renew = || std::fs::write(dir.file("authorities.pem"), dir.certificate("own")).unwrap();
     // `doctor` exits with an error if it has findings, so `json` cannot be used.
     let findings = || {
@@ -311,7 +311,7 @@ fn renewed_certificates_are_loaded_without_a_signal() {
 
 #[test]
 fn running_cluster_changes_to_tls_in_three_steps() {
-    let dir = TestDir::new("steps");
+    let dir = TestDir::new();
     std::fs::write(dir.file("authorities.pem"), dir.certificate("own")).unwrap();
     let settings = |name: &str, step: &str| dir.settings(name, "", "own", &format!("use = {step:?}"));
     let both = || {
@@ -349,7 +349,7 @@ fn running_cluster_changes_to_tls_in_three_steps() {
 
 #[test]
 fn agent_recreates_its_deleted_socket_directory() {
-    let dir = TestDir::new("cleaned");
+    let dir = TestDir::new();
     let mut agent = Agent::start(&dir, "n1", "127.0.0.1:0", &[]);
     for _ in 0..2 {
         std::fs::remove_dir_all(dir.file("memberlist")).unwrap();
@@ -362,7 +362,7 @@ fn agent_recreates_its_deleted_socket_directory() {
 
 #[test]
 fn agent_with_any_name_exits_in_time_despite_open_streams() {
-    let dir = TestDir::new("end");
+    let dir = TestDir::new();
     let mut agents = ["Jürgen Müller", "b"].map(|name| Agent::start(&dir, name, "127.0.0.1:0", &[]));
     let printed = String::from_utf8(dir.ask(&["info"]).stderr).unwrap();
     assert!(printed.contains("--node (\"Jürgen Müller\", b)"), "{printed}");
@@ -396,7 +396,7 @@ fn agent_with_any_name_exits_in_time_despite_open_streams() {
 
 #[test]
 fn tags_set_by_commands_survive_a_reload_and_a_restart() {
-    let dir = TestDir::new("tags");
+    let dir = TestDir::new();
     let settings = dir.file("a.toml");
     let write = |tags: &str| std::fs::write(&settings, format!("[tags]\n{tags}\n")).unwrap();
     let start = || Agent::start(&dir, "a", "127.0.0.1:0", &["--config", &settings]);

@@ -3,12 +3,12 @@
 //! root; see `tests/support/scripts/netns`.
 
 use std::fs::File;
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use memberlist_slow_tests::netns::{Network, allowed};
+use memberlist_tests::directory::Directory;
 use memberlist_tests::process::{Process, Signal};
 use memberlist_tests::programs;
 use memberlist_tests::tools;
@@ -49,7 +49,8 @@ struct Site {
     /// Running `memberlist events` commands.
     followers: Vec<Process>,
     network: Network,
-    dir: PathBuf,
+    // The processes are dropped before their files.
+    dir: Directory,
 }
 
 impl Site {
@@ -59,16 +60,15 @@ impl Site {
 
     fn build_with(name: &str, hosts: usize, places: usize) -> Self {
         let network = Network::build(name, places);
-        let dir = std::env::temp_dir().join(format!("situation-{name}-{}", std::process::id()));
-        std::fs::create_dir_all(&dir).unwrap();
-        std::fs::write(dir.join("token"), TOKEN).unwrap();
+        let dir = Directory::new();
+        dir.write("token", TOKEN);
 
         let mut site = Self { agents: Vec::new(), prometheus: None, followers: Vec::new(), network, dir };
         site.agents = (1..=hosts).map(|host| site.start(host)).collect();
 
         // `wait` fails immediately if the agent has not opened its socket yet.
         let begin = Instant::now();
-        let socket = site.dir.join("memberlist/n1.sock");
+        let socket = site.dir.file("memberlist/n1.sock");
         while !socket.exists() {
             assert!(begin.elapsed() < TIMEOUT, "the first agent did not start");
             sleep(POLL_INTERVAL);
@@ -79,7 +79,7 @@ impl Site {
     }
 
     fn start(&self, host: usize) -> Process {
-        let log = File::create(self.dir.join(format!("n{host}.log"))).unwrap();
+        let log = File::create(self.dir.file(&format!("n{host}.log"))).unwrap();
         let name = format!("n{host}");
         let addr = self.network.addr(host);
         let seed = self.network.addr(1);
@@ -88,8 +88,8 @@ impl Site {
         let mut agent = self.network.exec(host, programs::binary("memberlist"));
         agent.args(["agent", "--name", &name, "--preset", "lan", "--plaintext"]);
         agent.args(["--bind", &addr, "--join", &seed, "--http", &http]);
-        agent.arg("--token-file").arg(self.dir.join("token"));
-        agent.env("XDG_RUNTIME_DIR", &self.dir);
+        agent.arg("--token-file").arg(self.dir.file("token"));
+        agent.env("XDG_RUNTIME_DIR", self.dir.path());
         Process::spawn(agent.stdout(Stdio::null()).stderr(log))
     }
 
@@ -103,11 +103,11 @@ impl Site {
             "global: {{ scrape_interval: 5s, evaluation_interval: 5s }}\nrule_files: [{rules:?}]\nscrape_configs:\n  - job_name: shop\n    \
              authorization: {{ credentials: {TOKEN} }}\n    static_configs: [{{ targets: {targets:?} }}]\n"
         );
-        std::fs::write(site.dir.join("prometheus.yaml"), config).unwrap();
+        site.dir.write("prometheus.yaml", config);
 
         let mut prometheus = site.network.exec(hosts + 1, "prometheus");
         prometheus.arg("--log.level=error");
-        let option = |name: &str, file: &str| format!("--{name}={}", site.dir.join(file).display());
+        let option = |name: &str, file: &str| format!("--{name}={}", site.dir.file(file).display());
         prometheus
             .args([option("config.file", "prometheus.yaml"), option("storage.tsdb.path", "prometheus")]);
         if tools::has("prometheus") && tools::has("promtool") {
@@ -148,7 +148,7 @@ impl Site {
     fn program(&self, host: usize, words: &str) -> Command {
         let mut program = Command::new(programs::binary("memberlist"));
         program
-            .env("XDG_RUNTIME_DIR", &self.dir)
+            .env("XDG_RUNTIME_DIR", self.dir.path())
             .args(["--node", &format!("n{host}")])
             .args(words.split(' '));
         program
@@ -218,16 +218,6 @@ impl Site {
 
     fn signal(&self, host: usize, signal: Signal) {
         self.agents[host - 1].signal(signal);
-    }
-}
-
-impl Drop for Site {
-    fn drop(&mut self) {
-        // Stop the processes before their files are removed.
-        self.agents.clear();
-        self.prometheus = None;
-        self.followers.clear();
-        let _ = std::fs::remove_dir_all(&self.dir);
     }
 }
 

@@ -10,7 +10,7 @@ use crate::real_time::agents::{Agent, TestDir, first_line, wait_until};
 
 #[test]
 fn repeated_rotation_reports_that_nothing_changed() {
-    let dir = TestDir::new("rotate-twice");
+    let dir = TestDir::new();
     let _agents = pair(&dir);
     let new = dir.file("new.key");
     let rotate = ["keys", "rotate", &new];
@@ -36,7 +36,7 @@ fn repeated_rotation_reports_that_nothing_changed() {
 
 #[test]
 fn unsaved_tags_fail_the_command_and_are_saved_later() {
-    let dir = TestDir::new("unsaved-tags");
+    let dir = TestDir::new();
     let start = || Agent::start(&dir, "n1", "127.0.0.1:0", &[]);
     let mut agent = start();
     let tags = || dir.json("n1", &["info"])["tags"].clone();
@@ -74,7 +74,7 @@ fn unsaved_tags_fail_the_command_and_are_saved_later() {
 
 #[test]
 fn bootstrap_makes_an_agent_ready_whose_seed_is_unreachable() {
-    let dir = TestDir::new("bootstrap");
+    let dir = TestDir::new();
     let _agent = Agent::start(&dir, "n1", "127.0.0.1:0", &["--join", "127.0.0.1:1"]);
     wait_until(|| Some(dir.log("n1")).filter(|log| !log.contains("failed to join any seed")));
     assert_eq!(dir.json("n1", &["info"])["ready"], false);
@@ -91,7 +91,7 @@ fn bootstrap_makes_an_agent_ready_whose_seed_is_unreachable() {
 
 #[test]
 fn status_names_a_drained_member_and_fails_when_none_is_ready() {
-    let dir = TestDir::new("drained-status");
+    let dir = TestDir::new();
     let _agents = pair(&dir);
     let until = |command, code, start: &str| {
         wait_until(|| {
@@ -109,7 +109,7 @@ fn status_names_a_drained_member_and_fails_when_none_is_ready() {
 
 #[test]
 fn change_that_a_restart_would_revert_is_refused_unless_it_is_forced() {
-    let dir = TestDir::new("reverting");
+    let dir = TestDir::new();
     let n1 = Agent::start(&dir, "n1", "127.0.0.1:0", &[]);
     let mut program = dir.program();
     program.args(["--json", "agent", "--name", "n2", "--bind", "127.0.0.1:0", "--join", &n1.addr]);

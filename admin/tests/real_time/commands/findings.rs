@@ -33,7 +33,7 @@ fn until_healthy(dir: &TestDir, node: &str) {
 
 #[test]
 fn refused_commands_do_not_affect_health() {
-    let dir = TestDir::new("refused-command");
+    let dir = TestDir::new();
     let _agents = pair(&dir);
     until_healthy(&dir, "n2");
     assert_eq!(run(&dir, "n1", &["force-leave", "n77"]).0, 1);
@@ -45,7 +45,7 @@ fn refused_commands_do_not_affect_health() {
 
 #[test]
 fn dead_member_is_the_only_finding_also_after_a_refused_rotation() {
-    let dir = TestDir::new("refused-rotation");
+    let dir = TestDir::new();
     let [n1, _n2] = pair(&dir);
     let mut n3 = Agent::start(&dir, "n3", "127.0.0.1:0", &["--join", &n1.addr]);
     until_all_alive(&dir, &["n1", "n2", "n3"]);
@@ -64,7 +64,7 @@ fn dead_member_is_the_only_finding_also_after_a_refused_rotation() {
 
 #[test]
 fn new_node_reports_a_member_that_died_before_it_joined() {
-    let dir = TestDir::new("unseen-death");
+    let dir = TestDir::new();
     let [n1, mut n2] = pair(&dir);
     n2.stop(Signal::SIGKILL);
     dir.until("n1", |answer| count(answer, "dead") == 1);
@@ -77,7 +77,7 @@ fn new_node_reports_a_member_that_died_before_it_joined() {
 
 #[test]
 fn new_node_does_not_lock_out_a_member_that_only_its_peers_expect_back() {
-    let dir = TestDir::new("expected-by-peers");
+    let dir = TestDir::new();
     let [n1, mut n2] = pair(&dir);
     assert!(n2.stop(Signal::SIGTERM));
     dir.until("n1", |answer| count(answer, "left") == 1);
@@ -92,7 +92,7 @@ fn new_node_does_not_lock_out_a_member_that_only_its_peers_expect_back() {
 
 #[test]
 fn healthy_pair_is_not_blamed_for_a_wrong_key_on_its_host() {
-    let (dir, other) = (TestDir::new("shared-host"), TestDir::new("shared-host-stranger"));
+    let (dir, other) = (TestDir::new(), TestDir::new());
     let [n1, _n2] = pair(&dir);
     let _stranger = Agent::start(&other, "n3", "127.0.0.1:0", &["--join", &n1.addr]);
     only_finding(&dir, "n2", "refused", "127.0.0.1");
@@ -100,7 +100,7 @@ fn healthy_pair_is_not_blamed_for_a_wrong_key_on_its_host() {
 
 #[test]
 fn damaged_peer_file_is_reported_and_replaced() {
-    let dir = TestDir::new("damaged-peer-file");
+    let dir = TestDir::new();
     std::fs::write(dir.file("n1.members.peers"), "actix-memberlist peers 1\ndead 17").unwrap();
     let _n1 = Agent::start(&dir, "n1", "127.0.0.1:0", &[]);
     let found = findings(&dir, "n1");
@@ -112,7 +112,7 @@ fn damaged_peer_file_is_reported_and_replaced() {
 
 #[test]
 fn restart_after_a_rotation_causes_no_warning_finding() {
-    let dir = TestDir::new("restart-after-rotation");
+    let dir = TestDir::new();
     let [n1, mut n2] = pair(&dir);
     assert_eq!(run(&dir, "n1", &["keys", "rotate", &dir.file("new.key")]).0, 0);
     assert!(n2.stop(Signal::SIGTERM));
@@ -125,7 +125,7 @@ fn restart_after_a_rotation_causes_no_warning_finding() {
 
 #[test]
 fn seed_with_an_old_key_is_blamed_on_both_sides_until_it_is_repaired() {
-    let dir = TestDir::new("wrong-key");
+    let dir = TestDir::new();
     let mut odd = Agent::start(&dir, "n3", "127.0.0.1:0", &[]);
     let [n1, _n2] = ["n1", "n2"].map(|name| Agent::start(&dir, name, "127.0.0.1:0", &["--join", &odd.addr]));
     until_all_alive(&dir, &["n1", "n2", "n3"]);
@@ -149,7 +149,7 @@ fn seed_with_an_old_key_is_blamed_on_both_sides_until_it_is_repaired() {
 
 #[test]
 fn member_that_missed_a_step_of_a_rotation_is_blamed_by_every_node() {
-    let dir = TestDir::new("stopped-rotation");
+    let dir = TestDir::new();
     let [n1, _n2] = pair(&dir);
     let _n3 = Agent::start(&dir, "n3", "127.0.0.1:0", &["--join", &n1.addr]);
     until_all_alive(&dir, &["n1", "n2", "n3"]);

@@ -5,7 +5,7 @@ use crate::real_time::agents::{Agent, TestDir, count};
 
 #[test]
 fn excluded_host_gets_no_answer_over_the_connection_that_it_had() {
-    let dir = TestDir::new("leak");
+    let dir = TestDir::new();
     let [n1, _n2] = pair(&dir);
     let _excluded = Agent::start(&dir, "n3", "127.0.0.1:0", &["--join", &n1.addr]);
     until_all_alive(&dir, &["n1", "n2", "n3"]);
@@ -30,7 +30,7 @@ fn excluded_host_gets_no_answer_over_the_connection_that_it_had() {
 
 #[test]
 fn mistyped_key_appears_neither_in_the_error_nor_in_the_log() {
-    let dir = TestDir::new("mistyped-key");
+    let dir = TestDir::new();
     let _agents = pair(&dir);
     let key_without_last_digit = &"5ec2e7".repeat(11)[..63];
 

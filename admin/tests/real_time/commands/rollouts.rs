@@ -64,7 +64,7 @@ fn hashicorp_protocol_versions_are_not_shown_as_releases() {
 
 #[test]
 fn members_and_info_show_the_step_of_a_tls_rollout() {
-    let dir = TestDir::new("tls-steps");
+    let dir = TestDir::new();
     std::fs::write(dir.file("authorities.pem"), dir.certificate("own")).unwrap();
     let settings = |name: &str, step: &str| dir.settings(name, "", "own", &format!("use = {step:?}"));
     let n1 = Agent::start(&dir, "n1", "127.0.0.1:0", &["--config", &settings("n1", "heard")]);

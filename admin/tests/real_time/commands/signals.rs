@@ -37,7 +37,7 @@ fn signal_until_exit(process: &mut Process, signal: Signal) -> Option<i32> {
 
 #[test]
 fn agent_leaves_despite_a_duplicate_sigterm() {
-    let dir = TestDir::new("duplicate-signal");
+    let dir = TestDir::new();
     let [mut n1, _n2] = pair(&dir);
     let request = open_request(&dir);
     // Without the delay, the kernel could merge the two signals.
@@ -50,7 +50,7 @@ fn agent_leaves_despite_a_duplicate_sigterm() {
 
 #[test]
 fn agent_stops_immediately_after_a_later_sigterm() {
-    let dir = TestDir::new("second-signal");
+    let dir = TestDir::new();
     let mut n1 = Agent::start(&dir, "n1", "127.0.0.1:0", &[]);
     let _request = open_request(&dir);
     let begin = Instant::now();

@@ -16,7 +16,7 @@ fn check(dir: &TestDir, settings: &str) -> String {
 
 #[test]
 fn check_describes_what_the_agent_would_do() {
-    let dir = TestDir::new("check");
+    let dir = TestDir::new();
     let printed = check(&dir, "# name = \"n1\"\n");
     for expected in [
         "is valid, but contains no settings",
@@ -42,7 +42,7 @@ fn check_describes_what_the_agent_would_do() {
 
 #[test]
 fn wait_waits_for_an_agent_that_has_not_started() {
-    let dir = TestDir::new("wait");
+    let dir = TestDir::new();
     let waiting = [&["--node", "n1"][..], &[]].map(|target| {
         dir.program().args(target).args(["wait", "--members", "1"]).stdout(Stdio::piped()).spawn().unwrap()
     });
@@ -73,7 +73,7 @@ fn assert_exit(output: &Output, status: i32, cause: &str) {
 
 #[test]
 fn systemd_does_not_restart_an_agent_with_wrong_settings() {
-    let dir = TestDir::new("wrong-settings");
+    let dir = TestDir::new();
     let (key, garbage, missing) = (dir.file("key"), dir.file("garbage"), dir.file("missing/file"));
     std::fs::write(&garbage, "probe_interval = yes").unwrap();
     for (flags, cause) in [
@@ -97,7 +97,7 @@ fn systemd_does_not_restart_an_agent_with_wrong_settings() {
 
 #[test]
 fn systemd_restarts_an_agent_after_a_transient_error() {
-    let dir = TestDir::new("transient");
+    let dir = TestDir::new();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let used = listener.local_addr().unwrap().to_string();
     let _previous = Agent::start(&dir, "previous", "127.0.0.1:0", &[]);
@@ -118,7 +118,7 @@ fn systemd_restarts_an_agent_after_a_transient_error() {
 
 #[test]
 fn check_refuses_each_setting_that_the_agent_refuses_and_names_its_line() {
-    let dir = TestDir::new("check-agrees");
+    let dir = TestDir::new();
     let file = dir.file("wrong.toml");
     let long = "x ".repeat(300);
     for setting in [
@@ -148,7 +148,7 @@ fn check_refuses_each_setting_that_the_agent_refuses_and_names_its_line() {
 
 #[test]
 fn check_accepts_a_file_for_another_host_and_states_that_it_fails_here() {
-    let dir = TestDir::new("check-elsewhere");
+    let dir = TestDir::new();
     let printed = check(&dir, "bind = '0.0.0.0'\ncluster.cidrs_allowed = ['203.0.113.77/32']");
     assert!(printed.contains("fail to start on this host: "), "{printed}");
 }

@@ -8,8 +8,8 @@ use memberlist_tests::process::Process;
 use crate::real_time::agents::{Agent, TestDir, count, first_line};
 
 /// Starts an agent with the given variables, and returns its warnings.
-fn warnings(test: &str, variables: &[(&str, &str)]) -> Vec<String> {
-    let dir = TestDir::new(test);
+fn warnings(variables: &[(&str, &str)]) -> Vec<String> {
+    let dir = TestDir::new();
     let mut program = dir.program();
     program
         .args(["--json", "agent", "--name", "n1", "--bind", "127.0.0.1:0"])
@@ -27,9 +27,9 @@ fn agent_treats_empty_variables_as_unset() {
     let names: Vec<_> = empty.split(' ').map(|suffix| format!("MEMBERLIST_{suffix}")).collect();
     let mut variables: Vec<_> = names.iter().map(|name| (&**name, "")).collect();
     variables.extend([("MEMBERLIST_PORT", "tcp://10.0.0.1:7946"), ("MEMBERLIST_LOG", "info")]);
-    assert_eq!(warnings("empty-variables", &variables), [""; 0]);
+    assert_eq!(warnings(&variables), [""; 0]);
 
-    let output = TestDir::new("empty-key").program().arg("agent").env("MEMBERLIST_KEY", "").output().unwrap();
+    let output = TestDir::new().program().arg("agent").env("MEMBERLIST_KEY", "").output().unwrap();
     assert_eq!(output.status.code(), Some(2), "{output:?}");
 }
 
@@ -41,7 +41,7 @@ fn agent_warns_about_likely_mistakes() {
         ("MEMBERLIST_LABEL", "shop\r", r"character='\r'"),
         ("MEMBERLIST_KEY", "CHANGE_ME_TO_A_RANDOM_SECRET_KEY", "looks like a phrase"),
     ] {
-        let lines = warnings("mistakes", &[(variable, value)]);
+        let lines = warnings(&[(variable, value)]);
         assert!(
             matches!(&lines[..], [line] if line.contains(expected) && !line.contains("CHANGE")),
             "{lines:?}"
@@ -51,7 +51,7 @@ fn agent_warns_about_likely_mistakes() {
 
 #[test]
 fn dead_retention_variable_overrides_the_settings_file() {
-    let dir = TestDir::new("retention");
+    let dir = TestDir::new();
     let peer = Agent::start(&dir, "n2", "127.0.0.1:0", &[]);
     let settings = dir.file("n1.toml");
     std::fs::write(&settings, "[cluster]\npreset = 'local'\ndead_retention = '1day'").unwrap();
@@ -70,7 +70,7 @@ fn dead_retention_variable_overrides_the_settings_file() {
 
 #[test]
 fn settings_and_key_files_may_be_in_utf16() {
-    let dir = TestDir::new("utf16");
+    let dir = TestDir::new();
     let save = |name: &str, text: &str| {
         let bytes: Vec<_> = format!("\u{feff}{text}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect();
         std::fs::write(dir.file(name), bytes).unwrap();
@@ -86,7 +86,7 @@ fn settings_and_key_files_may_be_in_utf16() {
 #[test]
 fn key_in_a_wrong_variable_is_not_quoted() {
     let key = "0123456789abcdef".repeat(4);
-    let dir = TestDir::new("misplaced-key");
+    let dir = TestDir::new();
     for (variable, option) in
         [("MEMBERLIST_PRESET", "--preset"), ("MEMBERLIST_DEAD_RETENTION", "--dead-retention")]
     {
