@@ -6,14 +6,13 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use actix_memberlist::network::SystemNetwork;
 use actix_memberlist::{Cluster, ClusterBuilder, Config};
 use actix_memberlist_raft::RaftLeaseStore;
 use actix_memberlist_services::{KubernetesLeaseStore, MemoryLeaseStore, PostgresLeaseStore, Services};
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
-use crate::cut::{Cuttable, RunLeaseStore};
+use crate::cut::{self, RunLeaseStore};
 use crate::notes::Asker;
 use crate::process::Report;
 use crate::storage::Storage;
@@ -70,7 +69,7 @@ impl Kubernetes {
 /// Returns a builder for a member of the run's cluster. The label excludes nodes of other runs, which may
 /// reuse this run's ports.
 pub(crate) fn builder(run: &str, name: &str, bind: SocketAddr) -> ClusterBuilder {
-    Cluster::builder(name).config(Config::local()).label(run).bind(bind).network(Cuttable(SystemNetwork))
+    Cluster::builder(name).config(Config::local()).label(run).bind(bind).network(cut::network())
 }
 
 /// Runs a node until SIGTERM makes it leave.
