@@ -3,13 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::process::ExitStatus;
-use std::sync::mpsc;
-use std::sync::mpsc::{Receiver, Sender};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
+use crate::history::{History, Output};
 use crate::loopback::PATIENT_FILE;
 use crate::process::Process;
 use crate::programs::Executable;
@@ -35,19 +34,10 @@ struct Agent {
 }
 
 /// The running agents by number, and their output in order of arrival.
+#[derive(Default)]
 pub struct Agents {
     running: BTreeMap<usize, Agent>,
-    lines: Receiver<(usize, Value)>,
-    sender: Sender<(usize, Value)>,
-    /// The lines taken from `lines` so far, each with its agent's number.
-    output: Vec<(usize, Value)>,
-}
-
-impl Default for Agents {
-    fn default() -> Self {
-        let (sender, lines) = mpsc::channel();
-        Self { running: BTreeMap::new(), lines, sender, output: Vec::new() }
-    }
+    history: History,
 }
 
 impl Agents {
@@ -70,11 +60,10 @@ impl Agents {
             command.args(["--join", &self.running[&seed].addr]);
         }
 
-        let lines = self.sender.clone();
-        let process = Process::reading(&mut command, move |line| {
-            let line = serde_json::from_str(&line).unwrap_or_else(|_| panic!("no JSON: {line}"));
-            lines.send((number, line)).is_ok()
-        });
+        let parse = |line: String| {
+            Output::Event(serde_json::from_str(&line).unwrap_or_else(|_| panic!("no JSON: {line}")))
+        };
+        let process = Process::reading(&mut command, self.history.reader(number, parse));
         self.running.insert(number, Agent { process, addr: String::new() });
 
         let addr = self.wait_for_address(number, from);
@@ -86,8 +75,8 @@ impl Agents {
         let is_start = |line: &Value| line["event"] == "started";
         self.wait(&format!("{} has started", name(number)), from, [number], NEWS, is_start);
 
-        let start = self.output[from..].iter().find(|(agent, line)| *agent == number && is_start(line));
-        let addr = start.and_then(|(_, line)| line["addr"].as_str());
+        let start = self.history.events(from, "started").find(|(line, _)| line.source == number);
+        let addr = start.and_then(|(_, event)| event["addr"].as_str());
         addr.expect("the agent should print its address").to_owned()
     }
 
@@ -126,8 +115,8 @@ impl Agents {
 
     /// Returns the printed events of this kind, starting at line `from` of the combined output.
     pub fn said(&mut self, from: usize, event: &str) -> Vec<(usize, Value)> {
-        self.now();
-        self.output[from..].iter().filter(|(_, line)| line["event"] == event).cloned().collect()
+        self.history.record_waiting_lines();
+        self.history.events(from, event).map(|(line, event)| (line.source, event.clone())).collect()
     }
 
     /// Repeats a broadcast until each agent in `to` has received it, because a single broadcast may miss some
@@ -188,9 +177,8 @@ impl Agents {
         wanted: impl Fn(&Value) -> bool,
     ) {
         let missing = self.missing(from, who, within, wanted);
-        let since: Vec<_> =
-            self.output[from..].iter().map(|(agent, line)| format!("{agent}: {line}")).collect();
-        assert!(missing.is_empty(), "{missing:?} did not see that {what}; since then:\n{}", since.join("\n"));
+        let since = self.history.format_since(from);
+        assert!(missing.is_empty(), "{missing:?} did not see that {what}; since then:\n{since}");
     }
 
     /// Returns the agents in `who` that print no matching line before the timeout.
@@ -204,24 +192,24 @@ impl Agents {
         let mut missing: BTreeSet<_> = who.into_iter().collect();
         let deadline = Instant::now() + within;
 
-        for next in from.. {
-            while self.output.len() <= next && !missing.is_empty() {
-                let time_left = deadline.saturating_duration_since(Instant::now());
-                let Ok(line) = self.lines.recv_timeout(time_left) else { return missing };
-                self.output.push(line);
+        let mut position = from;
+        while !missing.is_empty() {
+            if position == self.history.lines.len() && self.history.record_next_line(deadline).is_none() {
+                break;
             }
-            let Some((agent, line)) = self.output.get(next) else { break };
-            if wanted(line) {
-                missing.remove(agent);
+            let line = &self.history.lines[position];
+            if matches!(&line.output, Output::Event(event) if wanted(event)) {
+                missing.remove(&line.source);
             }
+            position += 1;
         }
         missing
     }
 
     /// Returns the number of lines so far, which is the index of the next line.
     pub fn now(&mut self) -> usize {
-        self.output.extend(self.lines.try_iter());
-        self.output.len()
+        self.history.record_waiting_lines();
+        self.history.lines.len()
     }
 
     /// Stops all running agents gracefully. Returns the reporting agent and the member of each event of this
@@ -239,15 +227,9 @@ impl Agents {
             assert_eq!(self.end(number).code(), Some(0), "{}", name(number));
         }
 
-        // The channel closes when the processes exit and their reader threads end.
-        drop(self.sender);
-        self.output.extend(self.lines.iter());
-
-        self.output
-            .iter()
-            .filter(|(_, line)| line["event"] == kind)
-            .map(|(agent, line)| (*agent, line["member"].as_str().unwrap_or_default().to_owned()))
-            .collect()
+        self.history.record_to_end();
+        let member = |event: &Value| event["member"].as_str().unwrap_or_default().to_owned();
+        self.history.events(0, kind).map(|(line, event)| (line.source, member(event))).collect()
     }
 }
 

@@ -30,6 +30,8 @@ pub mod dns;
 #[cfg(feature = "full")]
 pub mod faulty_proxy;
 #[cfg(feature = "full")]
+pub mod history;
+#[cfg(feature = "full")]
 pub mod http;
 #[cfg(feature = "full")]
 pub mod malformed;

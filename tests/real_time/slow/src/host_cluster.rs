@@ -2,19 +2,17 @@
 //! events.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::io::Write as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::mpsc;
-use std::sync::mpsc::{Receiver, Sender};
 use std::time::{Duration, Instant};
 
+use memberlist_tests::history::{History, Line, Output};
 use memberlist_tests::process::{Process, read_lines};
+use memberlist_tests::programs;
 use serde_json::{Value, json};
 
 use crate::netns::Network;
-use memberlist_tests::programs;
 
 /// Timeout for all agents to start and form a cluster on a slow machine, without network faults.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -48,56 +46,29 @@ pub fn serf(network: &Network, host: usize, seeds: &[usize]) -> Command {
     command
 }
 
-fn start(mut command: Command, host: usize, lines: &Sender<Line>) -> Process {
-    let lines = lines.clone();
-    let forward = move |text| {
-        let line = Line { host, at: Instant::now(), output: Output::parse(text) };
-        lines.send(line).is_ok()
-    };
-
-    let mut agent = Process::reading(command.stderr(Stdio::piped()), forward.clone());
-    read_lines(agent.stderr.take().unwrap(), forward);
-    agent
-}
-
 pub fn name(host: usize) -> String {
     format!("host-{host}")
 }
 
-struct Line {
-    host: usize,
-    at: Instant,
-    output: Output,
-}
-
-enum Output {
-    /// An event.
-    Event(Value),
-    /// A log line.
-    Log(String),
-}
-
-impl Output {
-    /// Parses an output line. Events in Serf's log are converted to the format of the `agent` example.
-    fn parse(line: String) -> Self {
-        if let Ok(event) = serde_json::from_str(&line) {
-            return Self::Event(event);
-        }
-
-        let serf_events = [
-            ("serf: EventMemberJoin: ", "joined"),
-            ("serf: EventMemberUpdate: ", "updated"),
-            ("serf: EventMemberLeave: ", "left"),
-            ("serf: EventMemberFailed: ", "dead"),
-        ];
-        for (marker, kind) in serf_events {
-            if let Some((_, rest)) = line.split_once(marker) {
-                let (member, addr) = rest.split_once(' ').unwrap_or((rest, ""));
-                return Self::Event(json!({ "event": kind, "member": member, "detail": addr }));
-            }
-        }
-        Self::Log(line)
+/// Parses an output line. Events in Serf's log are converted to the format of the `agent` example.
+fn parse_line(line: String) -> Output {
+    if let Ok(event) = serde_json::from_str(&line) {
+        return Output::Event(event);
     }
+
+    let serf_events = [
+        ("serf: EventMemberJoin: ", "joined"),
+        ("serf: EventMemberUpdate: ", "updated"),
+        ("serf: EventMemberLeave: ", "left"),
+        ("serf: EventMemberFailed: ", "dead"),
+    ];
+    for (marker, kind) in serf_events {
+        if let Some((_, rest)) = line.split_once(marker) {
+            let (member, addr) = rest.split_once(' ').unwrap_or((rest, ""));
+            return Output::Event(json!({ "event": kind, "member": member, "detail": addr }));
+        }
+    }
+    Output::Log(line)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -131,10 +102,7 @@ pub struct Cluster {
     agents: BTreeMap<usize, Process>,
     /// The hosts.
     pub network: Network,
-    sender: Sender<Line>,
-    lines: Receiver<Line>,
-    start: Instant,
-    history: Vec<Line>,
+    history: History,
     /// The state of each member, by name, in the view of each host.
     states: BTreeMap<(usize, String), SeenAs>,
 }
@@ -172,21 +140,15 @@ impl Cluster {
 
     /// Returns a cluster in which no agent runs yet.
     pub fn empty(network: Network) -> Self {
-        let (sender, lines) = mpsc::channel();
-        Self {
-            agents: BTreeMap::new(),
-            network,
-            sender,
-            lines,
-            start: Instant::now(),
-            history: Vec::new(),
-            states: BTreeMap::new(),
-        }
+        Self { agents: BTreeMap::new(), network, history: History::default(), states: BTreeMap::new() }
     }
 
     /// Starts an agent on a host.
-    pub fn add(&mut self, host: usize, command: Command) {
-        self.agents.insert(host, start(command, host, &self.sender));
+    pub fn add(&mut self, host: usize, mut command: Command) {
+        let mut agent =
+            Process::reading(command.stderr(Stdio::piped()), self.history.reader(host, parse_line));
+        read_lines(agent.stderr.take().unwrap(), self.history.reader(host, parse_line));
+        self.agents.insert(host, agent);
     }
 
     /// Kills a host's agent with SIGKILL. The host no longer counts as a member.
@@ -197,8 +159,7 @@ impl Cluster {
     /// Kills all agents and discards their history.
     pub fn clear(&mut self) {
         self.agents.clear();
-        (self.sender, self.lines) = mpsc::channel();
-        self.history.clear();
+        self.history = History::default();
         self.states.clear();
     }
 
@@ -233,7 +194,7 @@ impl Cluster {
 
     /// Returns whether any agent has finished starting. Serf reports its own join instead of a start.
     pub fn has_started(&self) -> bool {
-        ["started", "joined"].into_iter().any(|kind| self.events(0, kind).next().is_some())
+        ["started", "joined"].into_iter().any(|kind| self.history.events(0, kind).next().is_some())
     }
 
     /// Returns whether every agent considers all its peers alive.
@@ -244,7 +205,7 @@ impl Cluster {
     /// Runs a `tests/support/scripts/netns` command.
     pub fn netns(&self, words: &str) {
         self.network.run(words);
-        eprintln!("{:7.2} s  netns {words}", self.start.elapsed().as_secs_f64());
+        eprintln!("{:7.2} s  netns {words}", self.history.start.elapsed().as_secs_f64());
     }
 
     /// Makes each host broadcast a line once per second, five times.
@@ -278,15 +239,16 @@ impl Cluster {
     /// Returns the number of broadcasts that `receiver` has received from `sender` since history position `from`.
     pub fn lines_received(&self, from: usize, receiver: usize, sender: usize) -> usize {
         let sender = name(sender);
-        self.events(from, "broadcast")
-            .filter(|(line, event)| line.host == receiver && event["from"] == *sender)
+        self.history
+            .events(from, "broadcast")
+            .filter(|(line, event)| line.source == receiver && event["from"] == *sender)
             .count()
     }
 
     /// Returns whether a line in the host's log contains all of `words`.
     pub fn logged(&self, host: usize, words: &[&str]) -> bool {
-        self.history.iter().any(|line| match &line.output {
-            Output::Log(text) => line.host == host && words.iter().all(|word| text.contains(word)),
+        self.history.lines.iter().any(|line| match &line.output {
+            Output::Log(text) => line.source == host && words.iter().all(|word| text.contains(word)),
             Output::Event(_) => false,
         })
     }
@@ -301,7 +263,7 @@ impl Cluster {
         );
         eprintln!(
             "{:7.2} s  {what}: after {:.2?} of at most {within:.2?}",
-            self.start.elapsed().as_secs_f64(),
+            self.history.start.elapsed().as_secs_f64(),
             start.elapsed()
         );
     }
@@ -319,12 +281,12 @@ impl Cluster {
 
     /// Returns the history position of the next line.
     pub fn position(&self) -> usize {
-        self.history.len()
+        self.history.lines.len()
     }
 
     /// Records output for the given time. Returns the history position at which the recording started.
     pub fn watch(&mut self, time: Duration) -> usize {
-        let from = self.history.len();
+        let from = self.history.lines.len();
         let deadline = Instant::now() + time;
         while self.record_next_line(deadline) {}
         from
@@ -332,7 +294,7 @@ impl Cluster {
 
     /// Appends the next line to the history. Returns false if no line arrives before the deadline.
     fn record_next_line(&mut self, deadline: Instant) -> bool {
-        let Ok(line) = self.lines.recv_timeout(deadline.saturating_duration_since(Instant::now())) else {
+        let Some(line) = self.history.record_next_line(deadline) else {
             return false;
         };
         if let Output::Event(event) = &line.output {
@@ -342,25 +304,28 @@ impl Cluster {
                 "dead" => Some(SeenAs::Dead),
                 "left" => Some(SeenAs::Left),
                 // Member lists are long and not needed here.
-                "members" => return true,
+                "members" => {
+                    self.history.lines.pop();
+                    return true;
+                }
                 // A snapshot means that events were lost, so the tracked states may be wrong.
-                "snapshot" => panic!("host {} could not keep up", line.host),
+                "snapshot" => panic!("host {} could not keep up", line.source),
                 _ => None,
             };
             // An event without a member is about the agent itself.
             if let (Some(state), Some(member)) = (state, event["member"].as_str()) {
-                self.states.insert((line.host, member.to_owned()), state);
+                self.states.insert((line.source, member.to_owned()), state);
             }
         }
-        self.history.push(line);
         true
     }
 
     /// Returns the host, member and detail of each event of this kind since history position `from`.
     pub fn event_details(&self, from: usize, kind: &str) -> Vec<(usize, &str, &str)> {
-        self.events(from, kind)
+        self.history
+            .events(from, kind)
             .filter_map(|(line, event)| {
-                Some((line.host, event["member"].as_str()?, event["detail"].as_str()?))
+                Some((line.source, event["member"].as_str()?, event["detail"].as_str()?))
             })
             .collect()
     }
@@ -370,18 +335,11 @@ impl Cluster {
         let report = |(line, event): (&Line, &Value)| {
             let member = event["member"].as_str()?.to_owned();
             let detail = event["detail"].as_str()?.to_owned();
-            Some(Report { host: line.host, member, detail, at: line.at })
+            Some(Report { host: line.source, member, detail, at: line.at })
         };
-        let mut reports: Vec<_> = self.events(from, kind).filter_map(report).collect();
+        let mut reports: Vec<_> = self.history.events(from, kind).filter_map(report).collect();
         reports.sort_by_key(|report| report.at);
         reports
-    }
-
-    fn events(&self, from: usize, kind: &str) -> impl Iterator<Item = (&Line, &Value)> {
-        self.history[from..].iter().filter_map(move |line| match &line.output {
-            Output::Event(event) if event["event"] == kind => Some((line, event)),
-            _ => None,
-        })
     }
 
     /// Returns whether any of `observers` has logged that one of `peers` answers pings only over TCP.
@@ -398,14 +356,6 @@ impl Cluster {
 
     /// Formats the history since position `from`.
     pub fn format_history_since(&self, from: usize) -> String {
-        let mut text = String::new();
-        for line in &self.history[from..] {
-            let at = line.at.saturating_duration_since(self.start).as_secs_f64();
-            let _ = match &line.output {
-                Output::Event(event) => writeln!(text, "{at:7.2} s  {}: {event}", line.host),
-                Output::Log(message) => writeln!(text, "{at:7.2} s  {}: {message}", line.host),
-            };
-        }
-        text
+        self.history.format_since(from)
     }
 }
