@@ -5,7 +5,7 @@ use std::time::Duration;
 use actix::{Actor, Context, Handler, Message};
 use actix_memberlist::testing::{Replica, TestCluster};
 use actix_memberlist::{Cluster, PeerMessage, ReadinessCheck};
-use actix_memberlist_services::{Keyed, MemoryLeaseStore, Services};
+use actix_memberlist_services::{Keyed, KeyedError, MemoryLeaseStore, Services};
 use futures_util::future::join_all;
 use memberlist_tests::{addr, ms, secs};
 use serde::{Deserialize, Serialize};
@@ -93,10 +93,20 @@ impl Shop {
     /// Asserts that each cart is available through `caller`, and has all of its items.
     async fn add_items(&mut self, caller: usize, timeout: Duration) {
         self.items += 1;
+        let results = self.ask_all(caller, timeout).await;
+        assert_eq!(results, vec![Ok(self.items); KEYS], "{}", self.mode());
+    }
+
+    async fn ask_all(&self, caller: usize, timeout: Duration) -> Vec<Result<usize, KeyedError>> {
         let carts: Keyed = self.cluster.all_replicas()[caller].app();
         let add_item = async |key: usize| carts.at(&key.to_string()).ask(&AddItem, timeout).await;
-        let results = join_all((0..KEYS).map(add_item)).await;
-        assert_eq!(results, vec![Ok(self.items); KEYS], "{}", self.mode());
+        join_all((0..KEYS).map(add_item)).await
+    }
+
+    fn counted_losses(&self) -> u64 {
+        let losses =
+            |replica: &Replica| replica.node().metrics().keyed["cart"].lost_states.values().sum::<u64>();
+        self.cluster.all_replicas().iter().map(losses).sum()
     }
 
     fn mode(&self) -> String {
@@ -251,6 +261,34 @@ fn replica_gives_its_keys_back_if_a_path_breaks_before_the_handoff() {
         shop.cluster.run_for(secs(12)).await;
         shop.assert_harmless().await;
     });
+}
+
+#[test]
+fn no_state_is_lost_silently_if_a_path_breaks_during_the_handoffs() {
+    // Each delay breaks the path at another message of the handoff.
+    for delay in 0..6 {
+        Shop::run(async |shop| {
+            shop.start(1).await;
+            while shop.slots_of_new_replica() == 0 {
+                shop.cluster.run_for(ms(1)).await;
+            }
+            shop.cluster.run_for(ms(delay)).await;
+            shop.cut();
+
+            shop.cluster.run_for(secs(30)).await;
+            shop.cluster.heal();
+            shop.new_replica_becomes_ready(secs(30)).await;
+            if shop.keeps_state || !shop.is_fenced {
+                return shop.add_items(FAR, secs(10)).await;
+            }
+
+            // A lease moves without the path, and a handed state has no backup.
+            let results = shop.ask_all(FAR, secs(10)).await;
+            let lost = results.iter().filter(|items| *items.as_ref().unwrap() == 1).count();
+            // The old host also counts the states whose acknowledgement it has missed.
+            assert!(shop.counted_losses() >= lost as u64, "{lost} states were lost after {delay} ms");
+        });
+    }
 }
 
 #[test]

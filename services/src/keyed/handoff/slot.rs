@@ -116,6 +116,8 @@ enum Custody {
     Sent { receiver: HostId, sent_at: Instant },
     /// The receiver has acknowledged the states.
     Confirmed { receiver: HostId, sent_at: Instant },
+    /// The slot has come back before the receiver acknowledged the states. They are only a copy, but may be the last.
+    Returned,
 }
 
 /// The hosts that must release a slot before this host can open it.
@@ -206,9 +208,11 @@ impl SlotState {
 
         self.min_generation = min_generation;
         // States that this host has not sent stay in its custody. States that it has sent are now only a copy.
-        if !self.has_custody() {
-            self.custody = Custody::Unknown;
-        }
+        self.custody = match self.custody {
+            Custody::Held => Custody::Held,
+            Custody::Sent { .. } | Custody::Returned => Custody::Returned,
+            Custody::Unknown | Custody::Confirmed { .. } => Custody::Unknown,
+        };
     }
 
     /// Gives up ownership of the slot. `last_version` is the last placement version in which this host owned it.
@@ -272,6 +276,10 @@ impl SlotState {
     /// have had newer states.
     fn end_wait(&mut self, mode: PlacementMode) {
         if self.has_stale_states(mode) {
+            // If the receiver never got the states, no other host can report their loss.
+            if matches!(self.custody, Custody::Returned) {
+                self.lose(Loss::Conflict, self.states.len());
+            }
             self.drop_states(Loss::Conflict);
             if mode == PlacementMode::Fenced {
                 // The limit for copies must not raise the generation. The original states may still be on

@@ -258,7 +258,7 @@ impl SlotState {
             Custody::Sent { receiver, sent_at } | Custody::Confirmed { receiver, sent_at } => {
                 (now < *sent_at + STATE_RETENTION).then_some(receiver)
             }
-            Custody::Unknown | Custody::Held => None,
+            Custody::Unknown | Custody::Held | Custody::Returned => None,
         }
     }
 
