@@ -1,5 +1,6 @@
 //! The clients, which send requests through the ready replicas and record the results.
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
@@ -32,22 +33,27 @@ impl Campaign {
     /// Sends random requests until the future is dropped.
     pub async fn send_traffic(self: &Rc<Self>, fault: Fault) {
         loop {
-            self.send_random(fault);
+            self.send_random(fault, &self.plan.actions);
             let delay = self.rng.borrow_mut().random_range(Duration::ZERO..self.plan.request_interval);
             sleep(delay).await;
         }
     }
 
-    /// Sends requests in quick succession, so that a fault finds some in flight.
+    /// Sends requests in quick succession, so that a fault finds some in flight, and finds pending reminders.
     pub async fn send_burst(self: &Rc<Self>, fault: Fault) {
+        let mut actions = self.plan.actions.iter().copied();
+        let reminder = actions.find(|(action, _)| matches!(action, Action::Remind(_)));
         for _ in 0..10 {
-            self.send_random(fault);
-            self.send_random(fault);
+            if let Some(reminder) = reminder {
+                self.send_random(fault, &[reminder]);
+            }
+            self.send_random(fault, &self.plan.actions);
+            self.send_random(fault, &self.plan.actions);
             sleep(ms(1)).await;
         }
     }
 
-    fn send_random(self: &Rc<Self>, fault: Fault) {
+    fn send_random(self: &Rc<Self>, fault: Fault, actions: &[(Action, u32)]) {
         let rng = &mut *self.rng.borrow_mut();
         let ready: Vec<_> = self.cluster.replicas().into_iter().filter(Replica::is_ready).collect();
         let Some(replica) = ready.choose(rng) else { return };
@@ -66,19 +72,23 @@ impl Campaign {
             }
             _ => false,
         };
-        let (action, _) = *self.plan.actions.choose_weighted(rng, |(_, weight)| *weight).unwrap();
+        let (action, _) = *actions.choose_weighted(rng, |(_, weight)| *weight).unwrap();
         let action = if is_read_only || key >= self.plan.carts { Action::Read } else { action };
         let reminded = if action == Action::Cancel { self.choose_reminded_key(keys, rng) } else { None };
         self.send(replica, reminded.unwrap_or(key), action, false);
     }
 
-    /// Returns a key below `limit` whose reminder has sent no mail, because a random key rarely has one.
+    /// Returns a key below `limit` with a pending reminder, because a random key rarely has one.
     fn choose_reminded_key(&self, limit: usize, rng: &mut Rng) -> Option<usize> {
-        let ledger = self.ledger.borrow();
-        let is_pending =
-            |request: &&Request| matches!(request.action, Action::Remind(_)) && !request.has_sent_mail;
-        let keys = ledger.requests.iter().filter(is_pending).map(|request| request.key);
-        keys.filter(|key| *key < limit).choose(rng)
+        let mut keys = BTreeSet::new();
+        for request in self.ledger.borrow().requests.iter().filter(|request| request.is_acknowledged()) {
+            match request.action {
+                Action::Remind(_) if !request.has_sent_mail => _ = keys.insert(request.key),
+                Action::Cancel => _ = keys.remove(&request.key),
+                _ => {}
+            }
+        }
+        keys.range(..limit).copied().choose(rng)
     }
 
     /// Adds to every cart, and reads every other key. Returns the number of the first request.

@@ -13,6 +13,7 @@
 //! - The last replica leaves, or a leave runs out of time. The loss must be counted.
 //! - Both sides of a partition change the cart, or one side changes a cart that it lacks or has let expire. The
 //!   loss must be counted. Until the sides have merged, their responses may be outdated.
+//! - The minority of a partition changes a cart that the majority has let expire. The loss must be counted.
 //! - Several replicas are paused, which has the effects of a partition.
 //! - One side deletes a cart that has not changed within its lifetime, and the other side reads it later.
 //! - With `back_up_every`, the owner fails within the interval. If only the actor fails, the loss must be counted.
@@ -51,6 +52,14 @@ fn kept_states_keep_their_guarantees_under_random_workloads_and_faults() {
     // Runs in which the faults have no effect would prove little.
     totals.assert_covered(
         SEEDS,
-        ["responses", "refusals", "unknown outcomes", "lost carts", "counted losses", "timers"],
+        [
+            "responses",
+            "refusals",
+            "unknown outcomes",
+            "lost carts",
+            "counted losses",
+            "timers",
+            "outdated timers",
+        ],
     );
 }

@@ -102,14 +102,39 @@ fn pick_weighted<T: Copy>(rng: &mut Rng, values: &[(T, u32)]) -> T {
     values.choose_weighted(rng, |(_, weight)| *weight).unwrap().0
 }
 
+/// Conditions on the plan and its first fault. Consecutive seeds take them in turn, because a few independent draws
+/// would leave some of them out.
+const SUBJECTS: [fn(&Plan, Fault) -> bool; 12] = [
+    |_, fault| matches!(fault, Fault::Rollout { .. }),
+    |plan, fault| plan.leaves_before_failover(fault),
+    |plan, fault| plan.outdates_timers(fault),
+    |_, fault| matches!(fault, Fault::Partition { .. }),
+    |_, fault| matches!(fault, Fault::Crash { .. }),
+    |_, fault| matches!(fault, Fault::Canary(..)),
+    |_, fault| matches!(fault, Fault::Slow(_)),
+    |_, fault| matches!(fault, Fault::CrashThenLeave { .. } | Fault::CrashThenSurge { .. }),
+    |_, fault| matches!(fault, Fault::Pause(..) | Fault::Block(_)),
+    |_, fault| matches!(fault, Fault::FailingStarts(_) | Fault::ScaleDown { .. }),
+    |_, fault| matches!(fault, Fault::Quiet | Fault::StopAll),
+    |_, _| true,
+];
+
 /// Each step is the fault of one episode.
 pub fn draw(seed: u64) -> Script<Plan, Fault> {
     // The cluster's own generator starts from `seed`.
     let mut rng = Rng::seed_from_u64(!seed);
-    let mut plan = Plan::draw(&mut rng);
+    let is_on_subject = SUBJECTS[seed as usize % SUBJECTS.len()];
+    let (mut plan, first_fault) = loop {
+        let plan = Plan::draw(&mut rng);
+        let fault = plan.draw_fault(&mut rng);
+        if is_on_subject(&plan, fault) {
+            break (plan, fault);
+        }
+    };
 
     let episodes = if plan.replicas > 4 { 1 } else { pick_weighted(&mut rng, &[(1, 17), (2, 2), (3, 1)]) };
-    let steps: Vec<_> = (0..episodes).map(|_| plan.draw_fault(&mut rng)).collect();
+    let mut steps = vec![first_fault];
+    steps.extend((1..episodes).map(|_| plan.draw_fault(&mut rng)));
     plan.has_wan_preset = matches!(steps[..], [Fault::Slow(_)]) && rng.random();
     Script { seed, plan, steps, rng }
 }
@@ -178,12 +203,6 @@ impl Plan {
         let victims = pick(rng, &[Victims::One, Victims::Half]);
         let is_silent = rng.random();
 
-        // A timer becomes outdated only if its key fails over while the actor survives.
-        let has_timers = self.actions.iter().any(|(action, _)| *action == Action::Cancel);
-        if has_timers && rng.random_ratio(1, 5) {
-            return Fault::Pause(Victims::One, secs(pick(rng, &[15, 25])));
-        }
-
         match rng.random_range(0..20) {
             0 => Fault::Quiet,
             1..4 => {
@@ -215,6 +234,23 @@ impl Plan {
             17 => Fault::CrashThenSurge { delay: time / 20, is_silent },
             _ => Fault::Partition { victims, time, is_read_only: rng.random() },
         }
+    }
+
+    /// Returns whether a replica leaves while it has the only copies of a crashed replica's carts.
+    fn leaves_before_failover(&self, fault: Fault) -> bool {
+        let Fault::CrashThenLeave { delay, is_silent } = fault else { return false };
+        delay < secs(2) && (is_silent || self.lease.is_some())
+    }
+
+    /// Returns whether keys fail over while their actors survive with timers, which the next actors may cancel.
+    fn outdates_timers(&self, fault: Fault) -> bool {
+        let Fault::Pause(Victims::One, time) = fault else { return false };
+        let has_timers = self.actions.iter().any(|(action, _)| *action == Action::Cancel);
+        let has_many_requests = self.request_interval < secs(1);
+        has_timers
+            && has_many_requests
+            && self.replicas > 2
+            && time > secs(20) + self.lease.unwrap_or_default()
     }
 
     /// Returns the number of keys, including those that are only read.

@@ -108,7 +108,8 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     ///
     /// - A change that only one side has made is kept. An untouched state loses against any change. A side
     ///   without a copy of a slot starts its keys afresh, so a change there conflicts with the old state. The
-    ///   same holds for a state that has expired on that side.
+    ///   same holds for a state that has expired on that side. A change of the minority is lost, and counted, if
+    ///   the state has expired on the other side.
     /// - A key that one side has deleted stays deleted, unless the other side has changed it later and was
     ///   not the minority. For a state that has not changed within its lifetime, a later read counts too. An
     ///   overruled deletion is not counted. If the state was still untouched when the partition began, any

@@ -155,6 +155,7 @@ impl Evidence<'_> {
                 self.may_diverge() && (self.is_contested(change) || self.has_fired(change.key)),
                 Excuse::Conflict,
             ),
+            (self.may_diverge() && self.may_have_expired_on_majority(change), Excuse::Conflict),
         ];
         excuses.into_iter().find_map(|(applies, excuse)| applies.then_some(excuse))
     }
@@ -173,6 +174,15 @@ impl Evidence<'_> {
                 && request.may_have_run()
         };
         self.plan.backup_interval.is_some() && self.histories[key].iter().any(prevents_save)
+    }
+
+    /// Returns whether the minority has made the change, in a partition that has outlasted the key's lifetime.
+    fn may_have_expired_on_majority(&self, change: &Request) -> bool {
+        let faulty = &self.episode.faulty;
+        let side = if change.ran_on(faulty) { faulty.len() } else { self.plan.replicas - faulty.len() };
+        let expiry = self.histories[change.key][0].began + self.plan.lifetime;
+        let has_outlasted = self.episode.recovery.as_ref().is_some_and(|recovery| expiry <= recovery.end);
+        side * 2 < self.plan.replicas && has_outlasted
     }
 
     /// Returns whether both sides of the partition have changed the key, or a side without its state has.

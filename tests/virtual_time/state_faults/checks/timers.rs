@@ -18,17 +18,31 @@ impl Evidence<'_> {
                 request.action == Action::Cancel && request.ended < *fired && shows(request, reminder)
             };
             let was_cancelled = self.histories[reminder.key].iter().any(has_cancelled);
-            let has_lost_changes = lost.values().any(|keys| keys.contains(&reminder.key));
-            if was_cancelled && !has_lost_changes && !self.may_diverge() {
+            // A later deletion can hide from the responses that an actor has ended with unsaved changes.
+            let may_have_lost_changes =
+                lost.values().any(|keys| keys.contains(&reminder.key)) || self.may_end_unsaved(reminder.key);
+            if was_cancelled && !may_have_lost_changes && !self.may_diverge() {
                 findings.fail(Check::StaysCancelled, || format!("the timer of {reminder} has fired"));
             }
         }
 
         for request in self.histories.iter().flatten() {
+            findings.count("outdated timers", self.has_outdated_timer(request).into());
             if !request.has_sent_mail && self.must_have_sent_mail(request) {
                 findings.fail(Check::TimersFire, || format!("{request} has sent no mail"));
             }
         }
+    }
+
+    /// Returns whether another replica has cancelled the reminder while its timer was on a paused replica.
+    fn has_outdated_timer(&self, reminder: &Request) -> bool {
+        let paused = &self.episode.faulty;
+        let was_paused = matches!(self.fault, Fault::Pause(..)) && reminder.ran_on(paused);
+        let cancels = |request: &&Request| {
+            request.action == Action::Cancel && !request.ran_on(paused) && shows(request, reminder)
+        };
+        let is_reminder = matches!(reminder.action, Action::Remind(_));
+        is_reminder && was_paused && self.histories[reminder.key].iter().any(cancels)
     }
 
     fn must_have_sent_mail(&self, reminder: &Request) -> bool {
