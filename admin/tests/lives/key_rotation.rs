@@ -98,3 +98,17 @@ fn replica_of_the_second_rollout_does_not_fall_back_to_the_old_key() {
         assert_eq!(early.node.keyring().unwrap().list(), [NEW, OLD].map(|key| key.parse().unwrap()));
     });
 }
+
+#[test]
+fn replica_keeps_its_configured_keys_when_it_falls_back_to_a_key_that_was_installed_later() {
+    const CURRENT: &str = "33333333333333333333333333333333";
+    Platform::run(0, async |platform| {
+        let _pods = platform.start_all(0..2, &[("KEY", CURRENT)]).await;
+        let late = platform.start(2, &[("KEY", &[NEW, OLD].join(","))]).await;
+        let keyring = late.node.keyring().unwrap();
+
+        keyring.install(CURRENT.parse().unwrap()).unwrap();
+        late.ready_within(60).await;
+        assert_eq!(keyring.list(), [CURRENT, NEW, OLD].map(|key| key.parse().unwrap()));
+    });
+}

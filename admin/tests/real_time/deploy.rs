@@ -103,6 +103,14 @@ fn manifests_exclude_their_cluster_port_from_sidecars() {
 }
 
 #[test]
+fn disruption_budgets_let_a_drain_evict_unready_pods() {
+    for manifest in ["kubernetes.yaml", "../../examples/web_service/kubernetes.yaml"].map(read) {
+        let budget = manifest.split("\n---\n").find(|object| object.contains("kind: PodDisruptionBudget"));
+        assert!(budget.unwrap().contains("\n  unhealthyPodEvictionPolicy: AlwaysAllow"), "{manifest}");
+    }
+}
+
+#[test]
 fn options_in_the_manual_exist() {
     let known = cli_output(&["completions", "bash"]);
     let known: Vec<_> = known.split(|c: char| !c.is_ascii_alphanumeric() && c != '-').collect();

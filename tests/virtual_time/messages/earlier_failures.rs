@@ -30,6 +30,7 @@ fn feed_ends_when_its_consumer_leaves_and_the_warning_names_the_leave() {
         let peer = world.peer(1, 0);
         let leave = after(secs(5), world.nodes[0].leave(TIMEOUT));
         let ((queued, error), _) = tokio::join!(feed(async |item| peer.send_wait(&item).await), leave);
+        assert!(error.to_string().contains("the peer is leaving"), "{error}");
         assert_eq!((queued - items.borrow().len(), error), (2048, BUSY));
 
         let warnings = log.with("message was not delivered");

@@ -237,10 +237,13 @@ async fn system_roots_and_the_default_root_file_are_used() {
         child.args(["--ignored", "--nocapture", "system_roots_and_the_default_root_file_are_used"]);
         child.env("CHILD_CONNECTION_STRING", connection_string(&server, options));
         child.env("HOME", server.directory()).env("SSL_CERT_FILE", server.path(system_roots));
+        child.env("PGSSLMODE", "verify-full");
         let output = String::from_utf8(child.env_remove("SSL_CERT_DIR").output().unwrap().stdout).unwrap();
         assert!(output.contains(expected), "{options} with {system_roots}: {output}");
     };
     let (connected, refused) = ("Ok((0, []))", "invalid peer certificate");
+    // The variable `PGSSLMODE` has no effect.
+    check("", "other.crt", connected);
     check("sslrootcert=system", "ca.crt", connected);
     check("sslrootcert=system", "other.crt", refused);
     check("sslrootcert=system host=127.0.0.1", "ca.crt", refused);

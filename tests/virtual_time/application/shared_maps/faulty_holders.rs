@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use actix_memberlist::store::MemoryStore;
 use actix_memberlist::{Cluster, Config, MapOptions, MissingReason, PeerMessage, SyncState, handler_fn};
 use memberlist_protocol::sync::lww_map::{Digest, LwwMap, Page};
 use memberlist_tests::log::Log;
@@ -85,6 +86,29 @@ fn flushes_succeed_once_a_fast_clock_is_corrected_and_peers_get_the_deferred_wri
             });
         }
     }
+}
+
+#[test]
+fn deferred_write_survives_a_restart_with_the_corrected_clock() {
+    with_cluster(1, Config::lan(), 2, async |mut world| {
+        let maps = open_all(&world, MapOptions::new()).await;
+        let in_file = MapOptions::new().persist_in_memory(MemoryStore::new());
+        let (node, clock) = with_clock(&mut world, |_| {}).await;
+        let writer = open_with(&node, in_file.clone()).await;
+
+        clock.step_forwards(secs(7200));
+        writer.insert(1, 1).unwrap();
+        sleep(secs(15)).await;
+        assert!(maps[0].is_empty());
+        node.shutdown().await;
+
+        let restarted = world.builder(2).seed(2).seeds(seed(0)).start().await.unwrap();
+        let writer = open_with(&restarted, in_file).await;
+        writer.insert(2, 2).unwrap();
+        let report = writer.flush(secs(5)).await;
+        assert!(report.is_complete(), "{report:?}");
+        assert_eq!([writer.to_vec(), maps[0].to_vec()], [[(1, 1), (2, 2)]; 2]);
+    });
 }
 
 #[test]
