@@ -319,6 +319,27 @@ mod tests {
     }
 
     #[test]
+    fn name_in_disable_tcp_pings_for_must_be_valid_and_is_shortened_in_the_error() {
+        let with = |name: String| Config { disable_tcp_pings_for: [name].into(), ..Config::lan() }.validate();
+        assert_eq!(with("n".repeat(255)), Ok(()));
+
+        let error = with("n".repeat(256)).unwrap_err().to_string();
+        assert!(error.starts_with(&format!("disable_tcp_pings_for is {:?};", "n".repeat(40))), "{error}");
+    }
+
+    #[test]
+    fn current_delegate_version_must_be_in_its_range() {
+        let with = |current| {
+            Config { delegate_version: VersionRange { min: 2, max: 3, current }, ..Config::lan() }.validate()
+        };
+        assert_eq!([1, 2, 3, 4].map(|current| with(current).is_ok()), [false, true, true, false]);
+        assert_eq!(
+            with(4).unwrap_err().to_string(),
+            "delegate_version is min 2, max 3, current 4; allowed: min <= current <= max"
+        );
+    }
+
+    #[test]
     fn frozen_host_limit_leaves_room_for_an_ack() {
         let with = |preset| Config { frozen_host_limit: Some(ms(1500)), ..preset }.validate();
         assert!(with(Config::lan()).is_ok());

@@ -471,6 +471,17 @@ mod tests {
     }
 
     #[test]
+    fn full_queue_reports_the_updates_that_it_evicts_but_not_those_that_it_replaces() {
+        let mut gossip =
+            Gossip::<u32>::new(&Config { max_broadcasts: 2, ..Config::lan() }, 3, 7, Instant::now());
+        let mut queue = |member: &str| {
+            let update = MembershipUpdate::Written(vec![0; 10].into());
+            gossip.news(&NodeId::new(member, 1), update, Instant::now()).unwrap()
+        };
+        assert_eq!(["a", "b", "b", "c"].map(&mut queue), [0, 0, 0, 1]);
+    }
+
+    #[test]
     fn ack_with_an_oversized_payload_is_rejected() {
         let larger =
             Message::Ack(Ack { seq: 1, payload: vec![7; Ack::MAX_PAYLOAD + 1].into(), digest: None });

@@ -386,6 +386,14 @@ mod tests {
     }
 
     #[test]
+    fn different_key_with_an_installed_id_is_refused() {
+        let mut keys = Keys::new(key(1));
+        let colliding = Key { id: key(1).id, ..key(2) };
+        assert_eq!(keys.install(colliding), Err(KeyError::SameId));
+        assert_eq!(keys.list(), [key(1)]);
+    }
+
+    #[test]
     fn only_aes_key_lengths_are_accepted() {
         for len in 0..70 {
             let bytes = vec![7; len];

@@ -237,6 +237,22 @@ mod tests {
     }
 
     #[test]
+    fn evidence_and_outcomes_have_their_kinds_and_fields_by_name() {
+        let unreachable = Evidence::Unreachable { at: "10.0.0.4:1".parse().unwrap(), here: true, port: 2 };
+        let text = unreachable.to_string();
+        assert_eq!(
+            json!(unreachable),
+            json!({ "kind": "unreachable", "at": "10.0.0.4:1", "here": true, "port": 2, "text": text })
+        );
+        assert_eq!(json!(Evidence::Replaced)["kind"], "replaced");
+        assert_eq!(json!(Evidence::Probation)["kind"], "probation");
+        assert_eq!(
+            read(&AccusationOutcome::Left(Instant::now()), "seconds_ago").0,
+            json!({ "kind": "left" })
+        );
+    }
+
+    #[test]
     fn member_strings_round_trip() {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
         for _ in 0..500 {

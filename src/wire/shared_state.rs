@@ -89,6 +89,7 @@ pub fn decode(mut bytes: Bytes) -> Result<Vec<(String, Bytes)>, WireError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wire::Wire;
 
     #[test]
     fn states_survive_the_wire_each_under_its_key() {
@@ -116,5 +117,12 @@ mod tests {
         assert_eq!(decode(Bytes::from_static(b"\x01k\xff\xff\xff\xff")), Err(WireError::Truncated));
         assert_eq!(decode(Bytes::from(vec![0; 5 * (MAX_KEYS + 1)])), Err(WireError::Claim));
         assert_eq!(decode(Bytes::from_static(b"\x01\xff\0\0\0\0")), Err(WireError::Name));
+    }
+
+    #[test]
+    fn hashicorp_wire_carries_only_the_first_state_and_only_if_it_fits() {
+        let states = || vec![("a", Bytes::from_static(b"one")), ("b", Bytes::from_static(b"x"))];
+        assert_eq!(Wire::HashiCorp.encode_shared(states(), 3), (Bytes::from_static(b"one"), vec!["b"]));
+        assert_eq!(Wire::HashiCorp.encode_shared(states(), 2), (Bytes::new(), vec!["a", "b"]));
     }
 }

@@ -185,6 +185,15 @@ mod tests {
     }
 
     #[test]
+    fn zeroed_version_is_damage_and_not_a_later_format() {
+        for (version, error) in [(0, MapFileError::DamagedJournal), (2, MapFileError::LaterVersion(2))] {
+            let mut changed = journal();
+            changed[MAGIC.len()] = version;
+            assert_eq!(replayed(7, &changed), Err(error));
+        }
+    }
+
+    #[test]
     fn format_is_stable() {
         assert_eq!(start(0x0403_0201), b"MLSHJNL\n\x01\0\0\0\0\x01\x02\x03\x04\xcc\xd3\x5a\x51");
         let changes = file(&[1], 1);

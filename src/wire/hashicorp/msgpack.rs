@@ -349,4 +349,29 @@ mod tests {
         });
         assert_eq!((read, a, rest.len()), (Ok(()), 2, 0));
     }
+
+    #[test]
+    fn value_of_every_type_is_skipped_up_to_its_end() {
+        let numbers = "01 ff c0 c2 c3 cc01 d001 cd0001 d10001 ce00000001 d200000001 ca00000001 \
+        cf0000000000000001 d30000000000000001 cb0000000000000001";
+        let texts = "a26869 d9026869 da00026869 db000000026869 c4026869 c500026869 c6000000026869";
+        let collections = "920191c0 dc00020102 dd000000020102 8101a161 de00010102 df000000010102";
+        let extensions = "d40701 d5070102 d60701020304 d7070102030405060708 \
+        d8070102030405060708090a0b0c0d0e0f10 c702070102 c80002070102 c900000002070102";
+
+        for value in [numbers, texts, collections, extensions].into_iter().flat_map(str::split_whitespace) {
+            let bytes = hex::decode(format!("{value}2a")).unwrap();
+            let mut rest = &bytes[..];
+            assert_eq!((skip_value(&mut rest), rest), (Ok(()), &[0x2a][..]), "{value}");
+            assert_eq!(skip_value(&mut &bytes[..bytes.len() - 2]), Err(WireError::Truncated), "{value}");
+        }
+        assert_eq!(skip_value(&mut &[0xc1][..]), Err(WireError::Malformed));
+    }
+
+    #[test]
+    fn map_may_have_a_header_of_any_width() {
+        for header in [&[0x82][..], &[0xde, 0, 2], &[0xdf, 0, 0, 0, 2]] {
+            assert_eq!(read_map_len(&mut &header[..]), Ok(2));
+        }
+    }
 }

@@ -71,6 +71,64 @@ fn messages_are_written_as_go_writes_them_and_read_back() {
     }
 }
 
+/// Adds a field that a later release of Go's memberlist might send, at the start of the map behind the kind byte.
+fn with_unknown_field(message: &[u8]) -> Vec<u8> {
+    [&[message[0], message[1] + 1], &b"\xa5Later\x92\x01\xa1x"[..], &message[2..]].concat()
+}
+
+#[test]
+fn unknown_fields_are_ignored() {
+    for (message, hex) in golden().into_iter().filter(|(message, _)| !matches!(message, Message::Direct(_))) {
+        assert_eq!(decode(&with_unknown_field(&bytes(hex))), Ok(message));
+    }
+
+    let refusal = with_unknown_field(&error("no"));
+    assert!(matches!(decode_state_header(&refusal), Ok(Err("no"))));
+
+    let header = with_unknown_field(&encode_state_header(3, 4, true));
+    let (read, consumed) = decode_state_header(&header).unwrap().unwrap();
+    assert_eq!((read.nodes, read.user_state_len, read.join, consumed), (3, 4, true, header.len()));
+}
+
+#[test]
+fn message_of_the_wrong_kind_is_refused() {
+    assert_eq!(decode(&error("no")), Err(WireError::Kind));
+    assert_eq!(decode(&[200, 0x80]), Err(WireError::Kind));
+    assert!(matches!(decode_state_header(&bytes("0b81a55365714e6f01")), Err(WireError::Kind)));
+}
+
+#[test]
+fn member_record_needs_an_address_three_versions_and_short_metadata() {
+    let valid = || MemberRecord {
+        node: "b",
+        addr: Some(&[127, 0, 0, 1]),
+        meta: Some(&[0; MAX_META]),
+        vsn: Some(&[1, 5, 2]),
+        ..MemberRecord::default()
+    };
+    assert_eq!(decode_alive(&valid()).unwrap().versions, Versions::from_bytes([1, 5, 2, 0, 0, 0]));
+
+    for (record, error) in [
+        (MemberRecord { addr: Some(&[127, 0, 0, 1, 0]), ..valid() }, WireError::Malformed),
+        (MemberRecord { vsn: Some(&[1, 5]), ..valid() }, WireError::Malformed),
+        (MemberRecord { meta: Some(&[0; MAX_META + 1]), ..valid() }, WireError::Meta),
+    ] {
+        assert_eq!(decode_alive(&record), Err(error));
+    }
+}
+
+#[test]
+fn member_whose_name_is_not_utf_8_is_skipped_as_a_whole() {
+    let mut entry = Vec::new();
+    let alive = Alive { id: node("~"), ..alive_message() };
+    append_remembered(&Remembered { alive, state: MemberState::Alive }, &mut entry);
+    let name = entry.iter().position(|byte| *byte == b'~').unwrap();
+    entry[name] = 0xff;
+
+    let followed = [&entry[..], b"next"].concat();
+    assert_eq!(decode_remembered(&followed), Ok((None, entry.len())));
+}
+
 #[test]
 fn indirect_ping_finds_its_target_in_either_form_of_address() {
     let addr: SocketAddr = "127.0.0.1:7946".parse().unwrap();
@@ -243,6 +301,37 @@ fn packets_pass_with_each_label_key_and_version() {
 }
 
 #[test]
+fn messages_before_a_damaged_part_of_a_packet_are_kept() {
+    let config = Config { wire: Wire::HashiCorp, ..Config::lan() };
+    let mut receiver = codec(&config, "", &[], EncryptionMode::Off);
+    let mut receive = |mut packet: Vec<u8>| {
+        let unwrapped = receiver.unwrap(2, &mut packet, |_| {})?;
+        let parts = PacketMessages::of(unwrapped.body)?;
+        Ok::<Vec<_>, WireError>(parts.map(|part| decode(part?)).collect())
+    };
+
+    // A compound message announces two nacks, and ends inside the second.
+    let parts = receive(bytes("0702000900090b81a55365714e6f010b81")).unwrap();
+    assert!(matches!(parts[..], [Ok(Message::Nack(Nack { seq: 1 })), Err(_)]), "{parts:?}");
+    assert_eq!(receive(bytes("0702000900090b81")), Err(WireError::Truncated));
+}
+
+#[test]
+fn replayed_packet_is_dropped_even_where_plaintext_is_accepted() {
+    let config = Config { wire: Wire::HashiCorp, ..Config::lan() };
+    let [mut sender, mut receiver] =
+        [1, 2].map(|salt| codec(&config, "", &[1], EncryptionMode::Outgoing).salted(salt));
+    let mut body = vec![0; 100];
+    let mut packer = Packer::body(&mut body).speaking(Wire::HashiCorp);
+    assert!(packer.push(&Message::Nack(Nack { seq: 1 })));
+    let mut packet = Vec::new();
+    sender.wrap(1, None, packer.written().unwrap(), &mut packet).unwrap();
+
+    assert!(receiver.unwrap(2, &mut packet.clone(), |_| {}).is_ok());
+    assert_eq!(receiver.unwrap(2, &mut packet, |_| {}).err(), Some(WireError::Replayed));
+}
+
+#[test]
 fn checksum_depends_on_the_highest_version_of_the_receiver() {
     let receiver = |max| Some(crate::membership::Versions::from_bytes([1, max, 2, 0, 0, 0]));
     let cases = [(2, receiver(5), true), (2, receiver(4), false), (2, None, false), (5, None, true)];
@@ -293,6 +382,8 @@ fn stream_messages_authenticate_the_stream_label() {
         assert_eq!(other.unwrap_message(b"", written.clone(), 1000), Err(WireError::Sealed));
         assert_eq!(other.unwrap_message(b"town", written, 1000), Ok((text.clone(), true)));
         let mut plain = codec(&config, "town", &[], EncryptionMode::Off);
+        let encrypted = one.wrap_message(b"town", compress, text.clone()).unwrap();
+        assert_eq!(plain.unwrap_message(b"town", encrypted, 1000), Err(WireError::Sealed));
         let written = plain.wrap_message(b"town", compress, text.clone()).unwrap();
         assert_eq!(other.unwrap_message(b"town", written.clone(), 1000), Err(WireError::Unsealed));
         assert_eq!(plain.unwrap_message(b"town", written, 1000), Ok((text.clone(), false)));

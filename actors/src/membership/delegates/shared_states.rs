@@ -207,12 +207,11 @@ fn encode_states(
     let max = node.shared.max_shares();
     let sizes: Vec<_> = states.iter().map(|(key, bytes)| (*key, bytes.len())).collect();
 
-    let has_keys = node.core.config.wire.has_keyed_states();
-    let (mut encoded, left_out_keys) =
-        if has_keys { shared_state::encode(&states, max) } else { shared_state::bare(states, max) };
+    let wire = node.core.config.wire;
+    let (mut encoded, left_out_keys) = wire.encode_shared(states, max);
 
     // The schemas need a key of their own.
-    if has_keys && sizes.len() - left_out_keys.len() < shared_state::MAX_KEYS {
+    if wire.has_keyed_states() && sizes.len() - left_out_keys.len() < shared_state::MAX_KEYS {
         encoded = append_schemas(&node.shared, encoded, registrations);
     }
 

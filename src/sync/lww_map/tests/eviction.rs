@@ -169,3 +169,16 @@ fn replicas_with_different_budgets_transfer_only_what_both_keep() {
         );
     }
 }
+
+#[test]
+fn each_call_drops_a_limited_number_of_expired_entries_oldest_first() {
+    let now = 5000 * MINUTE;
+    let mut map = map_of((1..=1500).map(|key| protected(key, 0, key)));
+
+    map.evict(usize::MAX, now, |_| {});
+    assert_eq!(map.len(), 1500 - 1025);
+    assert_eq!(map.cutoffs().expired, 1025 * MINUTE + 1);
+
+    map.evict(usize::MAX, now, |_| {});
+    assert_eq!((map.len(), map.evicted()), (0, Evicted::default()));
+}
