@@ -70,6 +70,36 @@ fn changes_of_a_large_map_are_appended_and_compacted_and_survive_a_crash() {
 }
 
 #[test]
+fn burst_that_needs_several_records_survives_a_crash() {
+    // One burst has too many bytes for a record, and the other too many keys.
+    for (count, len) in [(300, 10_000), (9000, 1)] {
+        paused(async {
+            let (world, disk) = (World::new(1, Config::lan()), MemoryStore::new());
+            let options = options(&disk).max_bytes(16 << 20);
+            let node = world.builder(0).start().await.unwrap();
+            let map: Map = node.shared_map_with("map", options.clone()).await.unwrap();
+            // With a base of this size, the burst causes no compaction.
+            for key in 0..800 {
+                map.insert(key, "a".repeat(10_000)).unwrap();
+            }
+            assert!(map.flush(secs(5)).await.is_complete());
+
+            for key in 800..800 + count {
+                map.insert(key, "b".repeat(len)).unwrap();
+            }
+            assert!(map.flush(secs(5)).await.is_complete());
+            let expected = map.to_vec();
+            node.shutdown().await;
+            assert_eq!(base(&disk).writes.len(), 800);
+
+            let node = world.builder(0).start().await.unwrap();
+            let restored: Map = node.shared_map_with("map", options).await.unwrap();
+            assert!(restored.to_vec() == expected, "{} of {} entries", restored.len(), expected.len());
+        });
+    }
+}
+
+#[test]
 fn leave_moves_all_changes_into_the_base() {
     paused(async {
         let (world, disk) = (World::new(1, Config::lan()), MemoryStore::new());

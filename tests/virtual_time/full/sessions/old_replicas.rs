@@ -1,5 +1,5 @@
 //! A replica of version 0.1.4 drops the stamp that exempts a session from the rules of `end_where`. Version
-//! 0.1.5 records no exemption from the rule of `end_all`.
+//! 0.1.5 records no exemption from the rule of `end_all`. A later release may add fields.
 
 use actix_memberlist::{Json, MapOptions, SharedMap};
 use memberlist_tests::{cluster_test, secs};
@@ -99,4 +99,22 @@ async fn end_all_ends_only_the_earlier_logins_of_version_0_1_5(cluster: TestClus
     rewrite(&cluster, erase_exemptions).await;
     assert_everywhere(&cluster, &earlier, None);
     assert_everywhere(&cluster, &renew(&b, &later).await, Some("bob"));
+}
+
+#[cluster_test(seeds = 3)]
+async fn a_field_of_a_later_release_is_ignored_in_both_entries_of_a_session(cluster: TestCluster) {
+    let [a, b] = start(&cluster).await;
+    let unextended = login(&a, "ann").await;
+    let extended = login(&a.with_ttl(Ttl::minutes(30)), "bob").await;
+    cluster.run_for(secs(600)).await;
+    b.sliding(Ttl::DAY).send("me", &extended).await;
+    cluster.run_for(SETTLE).await;
+
+    rewrite(&cluster, |record| drop(record.insert("later".into(), true.into()))).await;
+    advance(&cluster, HOUR).await;
+    assert_everywhere(&cluster, &unextended, Some("ann"));
+    assert_everywhere(&cluster, &extended, Some("bob"));
+
+    assert_eq!(a.store.end_where("user", "bob").await, Ok(1));
+    assert_everywhere(&cluster, &extended, None);
 }
