@@ -8,6 +8,7 @@ use actix_memberlist::MemberState::Alive;
 use actix_memberlist::{
     AskError, Cluster, Config, MemberState, NodeId, Ping, SendError, SetPingPayload, StartError, UpdateError,
 };
+use futures_util::future::join_all;
 use memberlist_tests::recorder::forward;
 use memberlist_tests::{World, addr, ms, paused, secs, seed, silent};
 use tokio::time::{Instant, sleep, timeout};
@@ -160,5 +161,21 @@ fn indirect_and_tcp_acks_are_not_reported_as_round_trip_times() {
         assert!(names.len() > 20, "{names:?}");
         assert!(!names.contains(&"n001".into()), "{names:?}");
         assert_eq!(world.state(0, 1), Some(Alive), "indirect probes keep the member alive");
+    });
+}
+
+#[test]
+fn pings_above_the_limit_are_refused_until_the_earlier_pings_end() {
+    assert_changes_no_state(async |node| {
+        // No node has this address, so each ping stays in flight until its timeout.
+        let pings = (0..1030).map(|n| async move {
+            sleep(ms(n / 10)).await;
+            node.ping("n099", addr(99)).await
+        });
+        let results = join_all(pings).await;
+
+        let count = |error: AskError| results.iter().filter(|result| result.as_ref() == Err(&error)).count();
+        assert_eq!([AskError::Timeout, AskError::Send(SendError::Full)].map(count), [1024, 6]);
+        assert!(node.ping("n001", addr(1)).await.is_ok());
     });
 }

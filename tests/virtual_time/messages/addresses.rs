@@ -3,13 +3,13 @@
 use actix::{Actor, Context, Handler, Message};
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist::{
-    Address, AskError, Cause, Cluster, Config, Exposed, MapOptions, MessageType, NodeId, NotSent,
-    PeerMessage, SendError, channel, from_bytes, handler_fn, to_bytes,
+    Address, AskError, Cause, Cluster, Config, Exposed, MapOptions, MemberState, MessageType, NodeId,
+    NotSent, PeerMessage, SendError, channel, from_bytes, handler_fn, to_bytes,
 };
 use actix_memberlist_services::{Keyed, Services};
 use memberlist_tests::campaign::spawn;
 use memberlist_tests::recorder::{record, record_slowly};
-use memberlist_tests::{World, ms, paused, secs, seed};
+use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
@@ -162,6 +162,26 @@ fn send_reports_an_unknown_node_only_while_that_node_may_still_appear() {
         assert!(error.to_string().contains("not known yet; use send_wait"), "{error}");
         assert_eq!(after(ms(200), async { remote.send(&Item(0)).err() }).await, Some(SendError::Gone));
     });
+}
+
+#[test]
+fn call_waits_for_a_dead_node_only_if_that_node_still_has_a_connection() {
+    for (is_connected, expected) in [(true, Ok(())), (false, Err(GONE))] {
+        with_workers(async |world, _| {
+            let exposed = expose_worker(&world.nodes[1]);
+            if is_connected {
+                world.peer(1, 0).ask(&Item(0), TIMEOUT).await.unwrap();
+            }
+            world.network.unplug(addr(1));
+            let is_dead = |world: &World| world.state(0, 1) == Some(MemberState::Dead);
+            world.wait_until(TIMEOUT, is_dead).await.expect("node 1 should be declared dead");
+
+            let remote = world.nodes[0].resolve(&exposed.address());
+            world.network.plug_in(addr(1));
+
+            assert_eq!(remote.ask(&Item(1), TIMEOUT).await, expected);
+        });
+    }
 }
 
 #[test]

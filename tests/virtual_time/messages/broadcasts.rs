@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use actix_memberlist::network::memory::Link;
-use actix_memberlist::{Broadcast, Cause, Config, NotSent, Sender};
+use actix_memberlist::{Broadcast, Cause, Config, NotSent, SendError, Sender};
 use bytes::Bytes;
 use memberlist_tests::campaign::seeds;
 use memberlist_tests::members::with_cluster;
@@ -295,5 +295,25 @@ fn broadcasts_beyond_the_relay_rate_go_by_gossip() {
             until(heard, 2500).await;
         }
         assert!((400..=500).contains(&world.nodes[0].metrics().broadcasts_held_back));
+    });
+}
+
+#[test]
+fn broadcast_whose_names_exceed_their_limit_is_refused() {
+    with_cluster(1, Config::lan(), 2, async |world| {
+        let received = listen(&world.nodes[1]);
+        let send = |text: &'static str, name_len: usize| {
+            let name = Some("n".repeat(name_len));
+            let replaces = vec!["r".repeat(2047)];
+            world.nodes[0].broadcast_bytes(Broadcast { name, replaces, ..Broadcast::new(text) })
+        };
+
+        // Each name counts one extra byte.
+        assert_eq!(send("refused", 2048).err(), Some(SendError::TooLarge { len: 4097, max: 4096 }));
+        assert_eq!(send("accepted", 2047).unwrap().await, Ok(()));
+        sleep(secs(5)).await;
+
+        let texts: Vec<_> = received.borrow().iter().map(|message| message.bytes.clone()).collect();
+        assert_eq!(texts, ["accepted"]);
     });
 }

@@ -343,3 +343,41 @@ fn no_datagram_is_lost_when_the_socket_is_full_for_a_moment() {
         assert_eq!(listening.numbers(), [0, 1, 2, 3]);
     });
 }
+
+/// A socket that fails to send the first datagram of at least 700 bytes after the fault is set.
+#[derive(Clone, Default)]
+struct FailsOnce {
+    is_faulty: Arc<AtomicBool>,
+}
+
+impl Alteration for FailsOnce {
+    fn before_send(&self, datagram: &[u8], _: SocketAddr, _: SocketAddr) -> io::Result<bool> {
+        let fails = datagram.len() >= 700 && self.is_faulty.swap(false, Relaxed);
+        if fails { Err(io::ErrorKind::PermissionDenied.into()) } else { Ok(true) }
+    }
+}
+
+#[test]
+fn socket_error_loses_one_datagram_of_a_burst_and_is_counted() {
+    paused(async {
+        let mut world = World::new(1, quiet());
+        let socket = FailsOnce::default();
+        world.add(world.builder(0).network(Altered(world.network.clone(), socket.clone()))).await;
+        world.start(1).await;
+        world.meet().await;
+        in_order(&world);
+        let listening = listen(&world.nodes[1], Duration::ZERO);
+        sleep(ms(10)).await;
+
+        // Each message fills a datagram, and datagrams of equal length are sent as one batch.
+        socket.is_faulty.store(true, Relaxed);
+        for number in 0..4 {
+            let text = vec![7; 800].into();
+            world.peer(0, 1).cast(&Note { number, text }).expect("the queue has capacity");
+        }
+        sleep(secs(1)).await;
+
+        assert_eq!(listening.numbers(), [1, 2, 3]);
+        assert_eq!(world.nodes[0].metrics().dropped["send_failed"], 1);
+    });
+}

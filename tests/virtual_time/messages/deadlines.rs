@@ -6,7 +6,7 @@ use std::time::Duration;
 use actix::{Actor, ActorFutureExt, AsyncContext, AtomicResponse, Context, Handler, Message, WrapFuture};
 use actix::{ResponseActFuture, ResponseFuture};
 use actix_memberlist::network::memory::Link;
-use actix_memberlist::{AskError, Cluster, Config, NodeId, NotSent, Peer, PeerMessage, Request};
+use actix_memberlist::{AskError, Cluster, Config, NodeId, NotSent, Peer, PeerMessage, Request, TracedAddr};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use memberlist_tests::campaign::{seeds, spawn};
@@ -317,5 +317,25 @@ fn request_handler_sees_the_deadline_and_none_for_a_sent_message() {
             assert!(*deadline <= until, "{:?} late", *deadline - until);
             assert!(until - *deadline <= LATENCY + ms(5), "{:?} early", until - *deadline);
         }
+    });
+}
+
+#[test]
+fn traced_actor_starts_no_request_after_its_deadline() {
+    with_cluster(1, Config::lan(), 2, async |world| {
+        let worker = Worker::default();
+        let traced = TracedAddr::start(worker.clone());
+        world.nodes[1].serve(traced.recipient::<Job<ATOMIC>>()).unwrap().detach();
+        let peer = world.peer(0, 1);
+        let job = |number, takes| Job::<ATOMIC> { number, takes, body: Bytes::new() };
+
+        // A local request keeps the actor busy, so the peer's requests wait in the actor's mailbox.
+        traced.recipient().do_send(job(0, 5000));
+        let (late, patient) = (job(1, 0), job(2, 0));
+        let results = tokio::join!(peer.ask(&late, secs(1)), peer.ask(&patient, secs(60)));
+
+        assert_eq!(results, (Err(AskError::Timeout), Ok(2)));
+        let started: Vec<_> = worker.starts.borrow().iter().map(|start| start.number).collect();
+        assert_eq!(started, [0, 2]);
     });
 }

@@ -72,6 +72,23 @@ fn every_kind_of_recipient_delivers_a_long_burst_to_a_slow_actor() {
 }
 
 #[test]
+fn every_kind_of_recipient_skips_a_waiting_message_whose_sender_has_given_up() {
+    for route in 0..3 {
+        with_workers(async |world, _| {
+            let session = start_actor(world, route, Duration::ZERO).await;
+            // The node does not run between these calls, so the cancelled message is still in the recipient.
+            session.recipient.do_send(Item(0));
+            drop(session.recipient.send(Item(1)));
+            session.recipient.send(Item(2)).await.unwrap();
+            sleep(secs(1)).await;
+
+            let numbers: Vec<_> = session.items.borrow().iter().map(|item| item.0).collect();
+            assert_eq!(numbers, [0, 2], "route {route}");
+        });
+    }
+}
+
+#[test]
 fn leave_delivers_the_backlog_of_every_kind_of_recipient() {
     for route in 0..3 {
         with_workers(async |world, _| {

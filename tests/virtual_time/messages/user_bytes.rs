@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use actix_memberlist::{Cause, Config, MemberState, NotSent, SendError, Sender};
+use actix_memberlist::{Cause, Config, MemberState, NotSent, SendError, Sender, channel};
 use bytes::Bytes;
 use memberlist_tests::members::with_cluster;
 use memberlist_tests::{World, addr, paused, secs};
@@ -193,5 +193,26 @@ fn stuck_bytes_handler_causes_backpressure_but_no_suspicion() {
             assert_eq!(metrics.messages_received["suspect"], 0);
             assert!(metrics.inboxes.iter().all(|(_, inbox)| inbox.refused == 0), "{:?}", metrics.inboxes);
         }
+    });
+}
+
+#[test]
+fn stopped_handler_does_not_affect_the_other_handlers_of_bytes() {
+    with_cluster(1, Config::lan(), 2, async |world| {
+        let (handler, mut stopping) = channel();
+        world.nodes[1].serve_bytes(handler).unwrap().detach();
+        let received = listen(&world.nodes[1]);
+        let peer = world.peer(0, 1);
+        assert_eq!(peer.send_bytes(text(0)).unwrap().await, Ok(()));
+        assert_eq!(stopping.recv().await.unwrap().0.bytes, text(0));
+
+        drop(stopping);
+        for n in 1..4 {
+            assert_eq!(peer.send_bytes(text(n)).unwrap().await, Ok(()));
+        }
+        sleep(secs(1)).await;
+
+        let texts: Vec<_> = received.borrow().iter().map(|message| message.bytes.clone()).collect();
+        assert_eq!(texts, [0, 1, 2, 3].map(text));
     });
 }

@@ -547,6 +547,47 @@ fn panic_during_a_stop_is_logged() {
 }
 
 #[test]
+fn child_that_panics_while_its_sibling_stops_is_not_restarted() {
+    paused(async {
+        let bench = Bench::started().await;
+        let script = Rc::<Script>::default();
+        let shared = script.clone();
+        let sibling = bench.supervisor.supervise("sibling", 16, move || Probe::new(&shared));
+        sibling.send(note("first")).await.unwrap();
+        script.take_calls();
+        script.flush_time.set(ms(500));
+
+        // The sibling stops first, because it was started last.
+        let panic = async {
+            sleep(ms(100)).await;
+            bench.probe.do_send(poison());
+        };
+        timeout(secs(5), async { tokio::join!(bench.supervisor.stop(), panic) }).await.unwrap();
+
+        assert_eq!(script.take_calls(), "stopping(1) flushed(1) stopping(1) stopped(1) drop(1)");
+        assert_eq!(bench.script.take_calls(), "stopping(1) stopped(1) drop(1)");
+        assert_eq!(bench.restarts.get(), 0);
+    });
+}
+
+#[test]
+fn stop_ends_a_child_whose_factory_keeps_panicking_and_fails_its_requests() {
+    paused(async {
+        let bench = Bench::started().await;
+        bench.script.failing.borrow_mut().extend(["new"; 100]);
+        let calls = bench.calls_after_panic().await;
+        assert!(calls.contains("drop(1) new(2) new(3)"), "{calls}");
+        let request = bench.probe.send(note("waiting"));
+
+        timeout(ms(10), bench.supervisor.stop()).await.expect("the stop should not wait for a restart");
+
+        assert_eq!(timeout(secs(1), request).await, Ok(Err(MailboxError::Closed)));
+        sleep(secs(60)).await;
+        assert_eq!(bench.script.take_calls(), "");
+    });
+}
+
+#[test]
 fn end_of_a_child_whose_stream_has_ended_is_logged() {
     Log::of(async |log| {
         let bench = Bench::started().await;
