@@ -46,9 +46,7 @@ pub trait Forward<M: Message>: Send + 'static {
 
     /// Returns whether the latest message waits for its handler rather than for the network. The messages of other
     /// mailboxes may then overtake it.
-    fn is_at_limit(&self) -> bool {
-        false
-    }
+    fn is_at_limit(&self) -> bool;
 
     /// Returns the time after which a request is dropped if it is still waiting behind other messages.
     fn timeout(&self) -> Option<Duration> {

@@ -113,9 +113,7 @@ pub(super) trait LinkEnd {
 
     /// Returns the deadline for sending delayed frames, such as acknowledgements, if there are any.
     /// [`fill`](Self::fill) must be called by that deadline, even if the connection is otherwise idle.
-    fn next_due(&self) -> Option<Instant> {
-        None
-    }
+    fn next_due(&self) -> Option<Instant>;
 
     /// Returns whether this end must send an acknowledgement before it handles another frame. This applies
     /// backpressure to the peer.
@@ -420,6 +418,10 @@ mod tests {
     }
 
     impl LinkEnd for AckEveryThird {
+        fn next_due(&self) -> Option<Instant> {
+            None
+        }
+
         fn on_frame(&mut self, frame: Frame<'_>) -> Result<(), StreamError> {
             assert_eq!(frame, Frame::Ping(self.handled));
             assert!(self.unacknowledged < 3);
