@@ -19,6 +19,8 @@ required_programs() {
     pairs | nightly-pairs) echo promtool ;;
     nightly-load) echo redis-server wrk ;;
     nightly-counts) echo c++ valgrind ;;
+    nightly-coverage) echo cargo-llvm-cov llvm-tools "$(required_programs real-time)" ;;
+    mutants) echo cargo-mutants ;;
     esac
 }
 
@@ -127,6 +129,8 @@ stage_load() { load_tests cargo test "${optimized[@]}"; }
 
 stage_sockets() { some_tests cargo test --locked -p memberlist-real-time-tests real_time::sockets::; }
 
+stage_mutants() { step .ci/mutants; }
+
 stage_msrv() { step .ci/msrv; }
 
 stage_fresh() {
@@ -200,6 +204,8 @@ stage_nightly-load() {
 }
 
 stage_nightly-counts() { step cargo run --release --locked -p memberlist-count -- --check lab/count/budgets.toml; }
+
+stage_nightly-coverage() { step .ci/coverage; }
 
 stage_nightly-fuzz() {
     step fuzz/run replay

@@ -23,6 +23,7 @@ jobs:
           - nightly-packages nightly-publishing nightly-pairs
           - nightly-campaigns
           - nightly-simulate nightly-load
+          - nightly-coverage
           - nightly-fuzz
           - nightly-released
           - nightly-examples
@@ -38,7 +39,7 @@ jobs:
           fetch-depth: 0
       - uses: dtolnay/rust-toolchain@stable
       - uses: mamba-org/setup-micromamba@v2
-        if: matrix.stage == 'nightly-released'
+        if: matrix.stage == 'nightly-released' || matrix.stage == 'nightly-coverage'
         with:
           init-shell: none
       - run: .ci/run ${{ matrix.stage }}
