@@ -331,7 +331,8 @@ fn traced_actor_starts_no_request_after_its_deadline() {
 
         // A local request keeps the actor busy, so the peer's requests wait in the actor's mailbox.
         traced.recipient().do_send(job(0, 5000));
-        let (late, patient) = (job(1, 0), job(2, 0));
+        let late = job(1, 0);
+        let patient = job(2, 0);
         let results = tokio::join!(peer.ask(&late, secs(1)), peer.ask(&patient, secs(60)));
 
         assert_eq!(results, (Err(AskError::Timeout), Ok(2)));

@@ -92,7 +92,8 @@ fn new_node_does_not_lock_out_a_member_that_only_its_peers_expect_back() {
 
 #[test]
 fn healthy_pair_is_not_blamed_for_a_wrong_key_on_its_host() {
-    let (dir, other) = (TestDir::new(), TestDir::new());
+    let dir = TestDir::new();
+    let other = TestDir::new();
     let [n1, _n2] = pair(&dir);
     let _stranger = Agent::start(&other, "n3", "127.0.0.1:0", &["--join", &n1.addr]);
     only_finding(&dir, "n2", "refused", "127.0.0.1");

@@ -74,7 +74,8 @@ fn burst_that_needs_several_records_survives_a_crash() {
     // One burst has too many bytes for a record, and the other too many keys.
     for (count, len) in [(300, 10_000), (9000, 1)] {
         paused(async {
-            let (world, disk) = (World::new(1, Config::lan()), MemoryStore::new());
+            let world = World::new(1, Config::lan());
+            let disk = MemoryStore::new();
             let options = options(&disk).max_bytes(16 << 20);
             let node = world.builder(0).start().await.unwrap();
             let map: Map = node.shared_map_with("map", options.clone()).await.unwrap();
