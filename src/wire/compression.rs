@@ -30,9 +30,6 @@ const STORED: u32 = 1 << 31;
 /// Compression is used only if it saves more than the original size divided by this number.
 const MIN_SAVING_DIVISOR: usize = 16;
 
-/// Maximum size of a block on the wire, in bytes.
-const MAX_PACKED: usize = BLOCK + BLOCK / 128 + 64;
-
 /// Compresses `body` and appends the result to `out`. Returns `true` on success.
 ///
 /// If compression does not save more than a sixteenth of the size, leaves `out` unchanged and returns `false`. The
@@ -142,7 +139,7 @@ impl BlockHead {
         let len = u32::from_le_bytes([header[4], header[5], header[6], header[7]]) as usize;
 
         let max_len = BLOCK.min(remaining);
-        let has_valid_size = (1..=max_len).contains(&len) && packed <= MAX_PACKED;
+        let has_valid_size = (1..=max_len).contains(&len);
         let has_valid_ratio =
             if is_stored { packed == len } else { packed < len && len <= packed * MAX_RATIO };
         if !has_valid_size || !has_valid_ratio {
@@ -252,6 +249,18 @@ mod tests {
     }
 
     #[test]
+    fn short_block_that_compression_does_not_shorten_is_readable() {
+        for len in 1..=20 {
+            for zeros in 0..=len {
+                let body = [vec![0; zeros], noise(len - zeros)].concat();
+                let mut packed = Vec::new();
+                pack_block(&body, &mut packed);
+                assert!(BlockHead::read(*packed.first_chunk().unwrap(), len).is_ok(), "{body:?}");
+            }
+        }
+    }
+
+    #[test]
     fn oversized_block_headers_are_rejected() {
         let head = |packed: u32, len: u32| {
             let mut head = [0; BLOCK_HEAD];
@@ -268,5 +277,24 @@ mod tests {
         assert_eq!(head(5, 5), refused);
         assert_eq!(head(60_000, BLOCK as u32 + 1), refused);
         assert_eq!(head(u32::MAX >> 1, BLOCK as u32), refused);
+    }
+
+    #[test]
+    fn every_body_near_the_maximum_ratio_that_is_packed_can_be_unpacked() {
+        let mut highest_ratio = 0;
+        for len in 2500..4000 {
+            let body = vec![0; len];
+            let mut packed = Vec::new();
+            if !pack(&body, &mut packed) {
+                continue;
+            }
+
+            let mut unpacked = Vec::new();
+            assert_eq!(unpack(&packed, &mut unpacked), Ok(()), "{len}");
+            assert_eq!(unpacked, body);
+            let block_len = packed.len() - size_of::<u16>();
+            highest_ratio = highest_ratio.max(len / block_len);
+        }
+        assert_eq!(highest_ratio, MAX_RATIO);
     }
 }
