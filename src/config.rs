@@ -319,6 +319,12 @@ mod tests {
     }
 
     #[test]
+    fn probe_timeout_may_equal_the_probe_interval() {
+        let is_valid = |millis| Config { probe_timeout: ms(millis), ..Config::lan() }.validate().is_ok();
+        assert_eq!([1000, 1001].map(is_valid), [true, false]);
+    }
+
+    #[test]
     fn name_in_disable_tcp_pings_for_must_be_valid_and_is_shortened_in_the_error() {
         let with = |name: String| Config { disable_tcp_pings_for: [name].into(), ..Config::lan() }.validate();
         assert_eq!(with("n".repeat(255)), Ok(()));

@@ -737,4 +737,20 @@ mod tests {
         gossip.user(Some("a".into()), &replaces, too_long, Some(2), |t, _| panic!("{t:?}")).unwrap_err();
         assert_eq!(gossip.len(), (0, 1));
     }
+
+    #[test]
+    fn only_a_broadcast_that_fits_replaces_others() {
+        let mut gossip = gossip();
+        let max_len = gossip.queues.users.max_len();
+        gossip.user(Some("old".into()), &[], Bytes::new(), Some(1), |_, _| {}).unwrap();
+
+        let mut replace_with = |len| {
+            let mut outcomes = Vec::new();
+            let on_outcome = |ticket, outcome| outcomes.push((ticket, outcome));
+            let result = gossip.user(None, &["old".into()], vec![0; len].into(), None, on_outcome);
+            (result.is_ok(), outcomes)
+        };
+        assert_eq!(replace_with(max_len + 1), (false, vec![]));
+        assert_eq!(replace_with(max_len), (true, vec![(Some(1), BroadcastOutcome::Replaced)]));
+    }
 }

@@ -50,6 +50,8 @@ pub mod tagged_kind;
 
 #[cfg(test)]
 mod golden;
+#[cfg(test)]
+mod limits;
 
 pub use self::capabilities::Wire;
 pub use self::error::WireError;

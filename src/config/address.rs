@@ -266,14 +266,20 @@ mod tests {
             "fd00::1:2",
             "fd00::1:80",
             "fd00::5054:ff:fe12:3456",
+            "fd00::abc:7000",
             "fd00::7:a946",
             "1:2:3:4:5:6:7:7946",
         ] {
             assert!(!ends_in_port(ip), "{ip}");
         }
-        for ip in ["::1:7946", "::1:7000", "2001:db8::5:7946", "fd00::5054:ff:fe12:7946", "::7946"] {
+        for ip in ["::1:7946", "::12:7000", "2001:db8::5:7946", "fd00::5054:ff:fe12:7946", "::7946"] {
             assert!(ends_in_port(ip), "{ip}");
         }
+    }
+
+    #[test]
+    fn host_name_may_have_253_bytes() {
+        assert_eq!([253, 254].map(|len| "a".repeat(len).parse::<Seed>().is_ok()), [true, false]);
     }
 
     #[test]

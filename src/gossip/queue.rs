@@ -507,6 +507,20 @@ mod tests {
     }
 
     #[test]
+    fn largest_broadcasts_may_fill_the_queue() {
+        let mut queue = queue();
+        let mut pruned = Vec::new();
+        for ticket in 0..10 {
+            let largest = vec![0; 1000].into();
+            queue.push(BroadcastOrigin::Own, None, largest, ticket, |ticket, _| pruned.push(ticket)).unwrap();
+        }
+        assert_eq!(queue.bytes(), 10_000);
+
+        queue.push(BroadcastOrigin::Own, None, text("x"), 10, |ticket, _| pruned.push(ticket)).unwrap();
+        assert_eq!(pruned, [0]);
+    }
+
+    #[test]
     fn full_queue_drops_the_most_transmitted_entry() {
         let mut queue: BroadcastQueue<_> = BroadcastQueue::new(3, 10, 10);
         let mut ended = Vec::new();

@@ -608,4 +608,29 @@ mod tests {
         assert_eq!(out.held(), (4, 40));
         assert_eq!(send(&mut out, 9), [(2, 2), (3, 4)]);
     }
+
+    #[test]
+    fn buffer_holds_exactly_its_limit_of_bytes_and_a_quarter_more_while_some_are_paused() {
+        let mut out = filled(1);
+        assert_eq!([990, 991].map(|bytes| out.has_room(bytes)), [true, false]);
+        assert!(out.push_paused(Lane::Ordered, 1, 991).is_err());
+
+        out.push_paused(Lane::Ordered, 1, 990).unwrap();
+        assert_eq!([250, 251].map(|bytes| out.has_room(bytes)), [true, false]);
+    }
+
+    #[test]
+    fn empty_buffer_accepts_one_oversized_paused_message() {
+        let mut out = filled(0);
+        assert_eq!(out.push_paused(Lane::Ordered, 0, 1001), Ok(()));
+        assert_eq!(out.push_paused(Lane::Ordered, 1, 1), Err((SendBufferFull, 1)));
+    }
+
+    #[test]
+    fn only_messages_that_have_left_count_as_sent() {
+        let mut out = filled(3);
+        send(&mut out, 2);
+        out.acked(Lane::Ordered, 1, &[], |_, _, _| ()).unwrap();
+        assert_eq!([0, 1, 2].map(|number| out.was_sent(Lane::Ordered, number)), [true, true, false]);
+    }
 }

@@ -88,6 +88,13 @@ fn snapshot_round_trips_as_text() {
 }
 
 #[test]
+fn snapshot_keeps_the_longest_label() {
+    let with_label = |len| Snapshot { label: "\n".repeat(len), ..sample() };
+    assert_eq!(Snapshot::decode(&with_label(255).encode()), Ok(with_label(255)));
+    assert_eq!(Snapshot::decode(&with_label(256).encode()), Err(SnapshotError::Torn("label")));
+}
+
+#[test]
 fn truncation_at_any_byte_is_detected() {
     let text = sample().encode();
     for n in 0..text.len() {
@@ -114,7 +121,12 @@ fn snapshot_with_a_flipped_bit_is_refused() {
 #[test]
 fn snapshot_errors_tell_foreign_torn_and_later_files_apart() {
     assert_eq!(Snapshot::decode(b"root:x:0:0:root:/root:/bin/sh\n"), Err(SnapshotError::Other));
-    assert_eq!(Snapshot::decode(&vec![b'a'; MAX_RECORD + 1]), Err(SnapshotError::Other));
+    let mut padded = sample().encode().to_vec();
+    padded.resize(MAX_RECORD, b'a');
+    assert!(matches!(Snapshot::decode(&padded), Err(SnapshotError::Torn(_))));
+    padded.push(b'a');
+    assert_eq!(Snapshot::decode(&padded), Err(SnapshotError::Other));
+
     assert_eq!(
         Snapshot::decode(b"actix-memberlist rejoin 12\nanything"),
         Err(SnapshotError::Version("12".into()))

@@ -53,3 +53,38 @@ fn looks_random(text: &str) -> bool {
     let is_hexadecimal = text.bytes().all(|byte| byte.is_ascii_hexdigit());
     text.len() >= MIN_SECRET_LEN && has_digit && (has_mixed_case || is_hexadecimal)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HIDDEN: &str = "(not shown: it could be a key)";
+
+    #[test]
+    fn key_is_hidden_and_the_text_around_it_stays() {
+        let key = "AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=";
+        for template in ["KEY", "the seed \"KEY\" is invalid", "KEY,KEY", "`KEY`: 'KEY'\n"] {
+            assert_eq!(without_secrets(&template.replace("KEY", key)), template.replace("KEY", HIDDEN));
+        }
+        assert_eq!(without_secrets(&format!("tcp://{key}")), format!("tcp:{HIDDEN}"));
+    }
+
+    #[test]
+    fn word_is_hidden_only_if_it_resembles_a_key() {
+        for word in ["aB3dEfGhIjKl+/pQ", "0123456789abcdef", "0123456789ABCDEF", "key-aB3dEfGhIjKlMnOp.txt"] {
+            assert_eq!(without_secrets(word), HIDDEN, "{word}");
+        }
+
+        let ordinary = [
+            "aB3dEfGhIjKlMnO",
+            "NamesWithoutDigits",
+            "lowercase2letters",
+            "UPPERCASE2LETTERS",
+            "web-1.Internal.example.org",
+            "/var/lib/Service2/keys",
+        ];
+        for word in ordinary {
+            assert_eq!(without_secrets(word), word);
+        }
+    }
+}

@@ -57,3 +57,36 @@ impl LatePings {
         pings.remove(index)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn newest_pings_are_remembered_until_their_acks_arrive() {
+        let to = SocketAddr::from(([10, 0, 0, 1], 1));
+        let mut pings = LatePings::default();
+        for seq in 0..=MAX_LATE_PINGS as u32 {
+            pings.add(LatePing { seq, to, run: 1, sent: Instant::now() });
+        }
+        assert_eq!(pings.remove(2).map(|ping| ping.seq), Some(2));
+
+        let forgotten = (0..=MAX_LATE_PINGS as u32).filter(|seq| pings.get(*seq).is_none());
+        assert_eq!(Vec::from_iter(forgotten), [0, 2]);
+    }
+
+    #[test]
+    fn pings_are_found_by_their_target_and_time() {
+        let to = SocketAddr::from(([10, 0, 0, 1], 1));
+        let start = Instant::now();
+        let at = |seconds: u32| start + std::time::Duration::from_secs(seconds.into());
+        let mut pings = LatePings::default();
+        for (seq, run) in [(1, 7), (2, 7), (3, 8)] {
+            pings.add(LatePing { seq, to, run, sent: at(seq) });
+        }
+
+        let target = NodeId::new("a", 7);
+        assert_eq!(pings.last_sent_to(&target), Some(at(2)));
+        assert_eq!([1, 2, 3].map(|seconds| pings.contains(&target, at(seconds))), [true, true, false]);
+    }
+}

@@ -296,6 +296,27 @@ fn relays_route_around_crashed_members() {
 }
 
 #[test]
+fn unacknowledged_relay_is_repeated_once_and_then_goes_to_other_members() {
+    let mut net = Net::new(100, 1.0, 1);
+    let id = net.broadcast(0, 1, "a");
+
+    // The receivers of each attempt, one for each part of the ring.
+    let mut attempts = Vec::new();
+    while let Some(relay) = net.nodes[0].relays.open.get(&id) {
+        attempts.push(Vec::from_iter(relay.parts.iter().map(|part| part.to.clone())));
+        net.now = net.nodes[0].relays.retry_timers.next_due().unwrap();
+        net.flush(0);
+    }
+
+    assert_eq!(attempts.len(), 1 + MAX_RETRIES as usize);
+    assert_eq!(attempts[0], attempts[1]);
+    for pair in attempts[1..].windows(2) {
+        assert!(pair[1].iter().all(|receiver| !pair[0].contains(receiver)), "{attempts:?}");
+    }
+    assert_eq!(net.outcomes, [("a", BroadcastOutcome::Sent)]);
+}
+
+#[test]
 fn broadcasts_queued_together_share_packets() {
     let mut net = Net::new(50, 0.0, 1);
     let ids: Vec<_> = (0..5).map(|number| net.begin(0, number, "a")).collect();

@@ -601,4 +601,32 @@ mod tests {
         assert!(flaps.record(&id(0)).is_some() && flaps.record(&id(1)).is_none());
         assert!((900..1000).all(|i| flaps.record(&id(i)).is_some()), "the most recent records are kept");
     }
+
+    #[test]
+    fn each_report_ends_at_its_own_time() {
+        let mut flaps = FlapDamping::new(&Config::lan());
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        for (name, end) in [("a", 1), ("b", 2), ("c", 3)] {
+            flaps.start_report(&name.into(), at(end));
+        }
+
+        assert!(!flaps.expire_reports(at(0)));
+        assert!(flaps.expire_reports(at(1)));
+        assert_eq!(["a", "b", "c"].map(|name| flaps.reported().contains_key(name)), [false, true, true]);
+    }
+
+    #[test]
+    fn at_the_limit_of_reports_only_a_running_report_is_extended() {
+        let mut flaps = FlapDamping::new(&Config::lan());
+        let start = Instant::now();
+        for number in 0..=MAX_RECORDS {
+            flaps.start_report(&format!("n{number}").into(), start);
+        }
+        assert_eq!(flaps.reported().len(), MAX_RECORDS);
+
+        flaps.start_report(&"n0".into(), start + CRASH_LOOP_REPORT);
+        flaps.expire_reports(start);
+        assert_eq!(flaps.reported().len(), 1);
+    }
 }

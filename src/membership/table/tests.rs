@@ -1056,6 +1056,17 @@ fn an_incarnation_far_above_the_known_one_is_refused() {
 }
 
 #[test]
+fn incarnations_at_their_limits_are_accepted() {
+    let mut fixture = Fixture::new();
+    fixture.alive(alive("x", RUN, MAX_FIRST_INCARNATION, 2)).unwrap();
+    assert!(fixture.table.learn(&alive("y", RUN, MAX_FIRST_INCARNATION, 3), fixture.now).is_some());
+
+    let highest = fixture.table.local().incarnation + Config::lan().max_incarnation_step;
+    fixture.alive(alive("self", SELF_RUN, highest, 1)).unwrap();
+    assert!(fixture.table.local().incarnation > highest);
+}
+
+#[test]
 fn forgotten_member_with_a_mapped_address_is_answered_over_ipv4() {
     let config = Config { wire: Wire::HashiCorp, hashicorp_protocol: 1, ..trusting_config() };
     let mut fixture = Fixture::with(config.on_its_wire());

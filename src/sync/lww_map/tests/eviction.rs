@@ -102,9 +102,11 @@ fn writes_in_one_microsecond_are_evicted_one_by_one() {
 
 #[test]
 fn local_write_outlives_earlier_writes_of_a_clock_that_is_under_15_minutes_ahead() {
-    let mut map = map_of([protected(2, 1014, 2000), protected(4, 1015, 2000)]);
-    map.set(&6_u16.to_be_bytes(), Some(&[1, 255, 255]), NOW, Room::Memory(usize::MAX)).unwrap();
-    assert_eq!(Vec::from_iter((0..3).flat_map(|_| evict_next(&mut map))), [2, 6, 4]);
+    for too_far_ahead in [1015, 1016] {
+        let mut map = map_of([protected(2, 1014, 2000), protected(4, too_far_ahead, 2000)]);
+        map.set(&6_u16.to_be_bytes(), Some(&[1, 255, 255]), NOW, Room::Memory(usize::MAX)).unwrap();
+        assert_eq!(Vec::from_iter((0..3).flat_map(|_| evict_next(&mut map))), [2, 6, 4]);
+    }
 }
 
 #[test]
