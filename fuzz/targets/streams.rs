@@ -116,7 +116,9 @@ fn frames(mut bytes: &[u8]) {
         if let Some(Ok(frame)) = link::TraceFrame::read(body) {
             let mut written = Vec::new();
             frame.write(&mut written);
-            assert!(body.starts_with(&written[link::LENGTH..]));
+            assert_eq!(link::TraceFrame::read(&written[link::LENGTH..]), Some(Ok(frame)));
+            // The last byte may differ, because the reader clears unknown flags.
+            assert!(body.starts_with(&written[link::LENGTH..written.len() - 1]));
             assert_eq!(frame.0.to_string().parse(), Ok(frame.0));
         }
         bytes = rest;

@@ -58,6 +58,13 @@ mod tests {
     }
 
     #[test]
+    fn unknown_flags_from_a_peer_are_cleared() {
+        let mut body = hex::decode(GOLDEN).unwrap().split_off(LENGTH);
+        *body.last_mut().unwrap() = 0xff;
+        assert_eq!(TraceFrame::read(&body), Some(Ok(frame())));
+    }
+
+    #[test]
     fn short_frames_and_zero_ids_are_errors_but_longer_frames_are_read() {
         let body = hex::decode(GOLDEN).unwrap().split_off(LENGTH);
         for len in 1..body.len() {
