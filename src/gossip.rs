@@ -753,4 +753,14 @@ mod tests {
         assert_eq!(replace_with(max_len + 1), (false, vec![]));
         assert_eq!(replace_with(max_len), (true, vec![(Some(1), BroadcastOutcome::Replaced)]));
     }
+
+    #[test]
+    fn node_is_behind_only_with_a_backlog_that_gossip_must_send() {
+        let config = Config::lan();
+        assert!(!gossip().is_behind(&config));
+        assert!(with_updates().is_behind(&config));
+
+        assert!(!with_updates().is_behind(&Config { gossip_nodes: 0, ..Config::lan() }));
+        assert!(!with_updates().is_behind(&Config { gossip_interval: Duration::ZERO, ..Config::lan() }));
+    }
 }

@@ -570,4 +570,16 @@ mod tests {
             (2, 6, 0)
         );
     }
+
+    #[test]
+    fn forwarded_broadcast_pushes_out_an_older_forwarded_one() {
+        let mut queue: BroadcastQueue<_> = BroadcastQueue::new(2, 10, 10);
+        let mut pruned = Vec::new();
+        for ticket in 0..3 {
+            queue
+                .push(BroadcastOrigin::Forwarded, None, text("x"), ticket, |ticket, _| pruned.push(ticket))
+                .unwrap();
+        }
+        assert_eq!(pruned, [0]);
+    }
 }

@@ -306,7 +306,8 @@ mod tests {
         for (name, broadcast) in [(Some("a"), 1), (Some("b"), 2), (None, 3), (Some("c"), 4)] {
             fallback.put(name.map(Arc::from), broadcast, 10, now);
         }
-        fallback.invalidate(Some("a"), &["b".to_owned()]);
+        assert_eq!(fallback.invalidate(Some("a"), &[]), [number(1)]);
+        assert_eq!(fallback.invalidate(None, &["a".to_owned(), "b".to_owned()]), [number(2)]);
         fallback.add_member(id("x"), now);
         assert_eq!(streamed(&mut fallback, now), sent_to("x", &[3, 4]));
     }

@@ -386,6 +386,15 @@ mod tests {
     }
 
     #[test]
+    fn hello_with_a_number_that_could_overflow_is_rejected() {
+        for (number, is_accepted) in [(MAX_NUMBER, true), (MAX_NUMBER + 1, false)] {
+            for hello in [hello(1, number, number), Hello { answers: number, ..hello(1, 0, 0) }] {
+                assert_eq!(LinkReceiver::default().begin(&hello).is_ok(), is_accepted, "{hello:?}");
+            }
+        }
+    }
+
+    #[test]
     fn retained_refusals_are_bounded() {
         let mut incoming = LinkReceiver::default();
         incoming.begin(&hello(1, 0, 0)).unwrap();

@@ -296,6 +296,14 @@ mod tests {
     }
 
     #[test]
+    fn later_alive_message_does_not_rewrite_a_death() {
+        let (mut history, now, x) = (AccusationHistory::default(), Instant::now(), NodeId::new("x", 1));
+        history.note(&x, &accused("a", &[], now), AccusationOutcome::Dead(now));
+        history.refuted(&x, now);
+        assert_eq!(history.of("x").unwrap().accusations[0].1, AccusationOutcome::Dead(now));
+    }
+
+    #[test]
     fn new_accusation_marks_the_open_one_as_refuted() {
         let (mut history, now, x) = (AccusationHistory::default(), Instant::now(), NodeId::new("x", 1));
         // This also holds for two accusations by the same member.
@@ -333,5 +341,26 @@ mod tests {
         assert_eq!((history.members.len(), history.order.len()), (MAX_MEMBERS, MAX_MEMBERS));
         assert!(history.of("n0").is_none());
         assert_eq!(history.of("n2047").unwrap().accusations.len(), MAX_PER_MEMBER);
+    }
+
+    #[test]
+    fn evidence_is_conclusive_only_if_a_healthy_prober_and_all_its_helpers_agree() {
+        let no_answer =
+            |direct, helpers, nacks, healthy| Evidence::NoAnswer { direct, helpers, nacks, healthy };
+        for evidence in [no_answer(true, 1, 1, true), Evidence::Silent { helpers: 1 }, Evidence::Refused] {
+            assert!(evidence.is_full(), "{evidence:?}");
+        }
+
+        let inconclusive = [
+            no_answer(false, 1, 1, true),
+            no_answer(true, 0, 0, true),
+            no_answer(true, 2, 1, true),
+            no_answer(true, 1, 1, false),
+            Evidence::Silent { helpers: 0 },
+            Evidence::Hearsay,
+        ];
+        for evidence in inconclusive {
+            assert!(!evidence.is_full(), "{evidence:?}");
+        }
     }
 }

@@ -73,6 +73,7 @@ mod tests {
         let speaks =
             |member: [u8; 4]| SenderAddresses::default().speaks((member, 1).into(), [127, 0, 0, 1].into());
         assert_eq!([[127, 0, 0, 2], [10, 0, 0, 2]].map(speaks), [true, false]);
+        assert!(!SenderAddresses::default().speaks(([127, 0, 0, 2], 1).into(), [10, 0, 0, 2].into()));
     }
 
     #[test]

@@ -290,6 +290,7 @@ mod tests {
     use super::*;
     use crate::membership::{Evidence, VersionRange, Versions};
     use crate::wire::message::{Dead, Suspect};
+    use crate::wire::native;
 
     fn table(len: usize) -> (Members, Xoshiro256PlusPlus, Instant) {
         table_of(Config::lan(), len)
@@ -458,6 +459,26 @@ mod tests {
     }
 
     #[test]
+    fn only_a_live_member_with_valid_versions_can_make_a_join_incompatible() {
+        let (table, _, now) = table(2);
+        let is_admitted = |state, versions| {
+            let mut member = Member::new(NodeId::new("x", 1), ([10, 0, 1, 1], 1).into(), 1, now);
+            member.versions = Versions::from_bytes(versions);
+            let header = StateHeader { join: true, ..super::header(&member, 1) };
+            let mut bytes = State::head(&header, 0);
+            native::encode_remembered(&Remembered { alive: Alive::of(&member), state }, &mut bytes);
+
+            let peer = State::decode(bytes.into(), "self").unwrap().unwrap();
+            admit_members(&table, [], &peer).is_ok()
+        };
+
+        let incompatible = [1, 1, 1, 1, 2, 2];
+        assert!(!is_admitted(MemberState::Alive, incompatible));
+        assert!(is_admitted(MemberState::Dead, incompatible));
+        assert!(is_admitted(MemberState::Alive, [0; 6]));
+    }
+
+    #[test]
     fn name_is_taken_only_by_a_present_member_at_another_address() {
         let (mut table, mut rng, now) = table(3);
         let held = Alive::of(table.members().get("n1").unwrap());
@@ -486,5 +507,15 @@ mod tests {
     fn partner_is_never_the_local_node() {
         let (table, mut rng, _) = table(1);
         assert!(partner(&table.view(), &mut rng).is_none());
+    }
+
+    #[test]
+    fn allow_list_does_not_apply_to_the_local_node() {
+        let (table, _, _) = table_of(Config { cidrs_allowed: Some(Vec::new()), ..Config::lan() }, 1);
+        let local = Alive::of(table.local());
+        assert_eq!(admit_address(&table, &local), Ok(()));
+
+        let other = Alive { id: NodeId::new("other", 1), ..local };
+        assert_eq!(admit_address(&table, &other), Err(Refusal::Address));
     }
 }

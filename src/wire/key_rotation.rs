@@ -102,3 +102,45 @@ impl RotationStatus {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(byte: u8) -> Key {
+        Key::from_bytes(&[byte; 32]).unwrap()
+    }
+
+    #[test]
+    fn status_follows_a_command_only_after_it_has_taken_effect() {
+        let during = RotationStatus {
+            id: NodeId::new("a", 1),
+            keys: vec![key(1).id(), key(2).id()],
+            sealing: EncryptionMode::Outgoing,
+            label: "new".into(),
+            hears: vec!["old".into()],
+            refused: None,
+        };
+        let after = RotationStatus { keys: vec![key(1).id()], hears: Vec::new(), ..during.clone() };
+
+        // Each command, and whether the two statuses follow it.
+        let cases = [
+            (RotationCommand::Install(key(2)), [true, false]),
+            (RotationCommand::Use(key(1).id()), [true, true]),
+            (RotationCommand::Use(key(2).id()), [false, false]),
+            (RotationCommand::Keep(key(1).id()), [false, true]),
+            (RotationCommand::Hear("new".into()), [true, true]),
+            (RotationCommand::Hear("old".into()), [true, false]),
+            (RotationCommand::Say("new".into()), [true, true]),
+            (RotationCommand::Say("old".into()), [false, false]),
+            (RotationCommand::HearOnly("new".into()), [false, true]),
+            (RotationCommand::HearOnly("old".into()), [false, false]),
+            (RotationCommand::Seal(EncryptionMode::Off), [true, true]),
+            (RotationCommand::Seal(EncryptionMode::Outgoing), [true, true]),
+            (RotationCommand::Seal(EncryptionMode::Required), [false, false]),
+        ];
+        for (command, expected) in cases {
+            assert_eq!([during.follows(&command), after.follows(&command)], expected, "{command:?}");
+        }
+    }
+}

@@ -7,11 +7,13 @@ use super::bundle::{Bundle, Bundler, part_len};
 use super::hashicorp::framing::{self, MAX_EXPANDED};
 use super::hashicorp::messages::kind;
 use super::key_rotation::{AddressedCommand, RotationCommand};
+use super::link::{ClockFrame, MAX_AROUND};
 use super::message::{Ack, MAX_KIND, Message};
 use super::packet::header::MAX_LABEL;
 use super::packet::packing::MAX_PARTS;
 use super::schema::{MAX_SCHEMA, Scalar, Schema, Shape};
 use super::{DoesNotFit, Wire, WireError, native, shared_state};
+use crate::link::Lane;
 use crate::membership::{NodeId, Versions};
 
 #[test]
@@ -22,6 +24,26 @@ fn message_may_have_exactly_the_maximum_size() {
         assert_eq!(wire.encoded(&message, bytes.len()), Ok(bytes.clone()));
         assert_eq!(wire.encoded(&message, bytes.len() - 1), Err(DoesNotFit));
     }
+}
+
+#[test]
+fn largest_headers_need_exactly_their_reserved_space() {
+    let id = NodeId::new("n".repeat(255), u64::MAX);
+    let parts = [0; 1000];
+    let len = native::encode_direct(&id, Some(&id), &parts, &mut [0; 2000]).unwrap();
+    assert_eq!(len, native::around_direct(255, 255) + parts.len());
+
+    let kind = "k".repeat(MAX_KIND);
+    let request = ClockFrame::Request {
+        lane: Lane::Ordered,
+        number: u64::MAX,
+        kind: &kind,
+        until: u64::MAX,
+        payload: &[],
+    };
+    let mut header = Vec::new();
+    request.begin(0, &mut header);
+    assert_eq!(header.len(), MAX_AROUND);
 }
 
 #[test]

@@ -174,4 +174,12 @@ mod tests {
         let error = read("bind = \"http://a\"\nseeds = []").map(|_| ()).unwrap_err();
         assert!(error.message().ends_with("write a"), "{error}");
     }
+
+    #[test]
+    fn service_name_has_two_labels_with_underscores_and_a_domain() {
+        assert!(is_service("_a._b.c"));
+        for name in ["a._b.c", "_a.b.c", "_._b.c", "_a._b", "_a._b."] {
+            assert!(!is_service(name), "{name}");
+        }
+    }
 }

@@ -356,3 +356,24 @@ fn an_answer_to_a_request_is_one_packet() {
     assert_eq!(net.packets, packets + 1);
     assert_eq!(net.nodes[0].view.count(MemberState::Alive), 10);
 }
+
+#[test]
+fn relays_are_off_without_gossip_or_probes() {
+    let Node { view, relays, .. } = &mut Net::new(3, 0.0, 1).nodes[0];
+    assert!(relays.are_on(view, &Config::lan()));
+    assert!(!relays.are_on(view, &Config { gossip_nodes: 0, ..Config::lan() }));
+    assert!(!relays.are_on(view, &Config { gossip_interval: Duration::ZERO, ..Config::lan() }));
+    assert!(!relays.are_on(view, &Config { probe_interval: Duration::ZERO, ..Config::lan() }));
+}
+
+#[test]
+fn largest_relay_message_needs_exactly_its_estimated_space() {
+    let broadcast = UserBroadcast {
+        origin: NodeId::new("origin", u64::MAX),
+        id: u64::MAX,
+        kind: "kind".into(),
+        bytes: vec![7; 1000].into(),
+    };
+    let message = native::encode_relay(u32::MAX, Segment::only(u64::MAX), &broadcast).unwrap();
+    assert_eq!(PART_OVERHEAD + message.len(), max_relay_size(&broadcast));
+}

@@ -265,6 +265,30 @@ fn attempt_is_over_when_its_member_is_back_or_replaced() {
 }
 
 #[test]
+fn attempt_is_over_when_this_node_has_left() {
+    let mut search = Search::new(7);
+    let before = view(states(0, 1, 0), search.now);
+    let attempt = search.next(&before, &Seeds::default()).expect("one member is dead");
+
+    let left = Arc::new(before.local().with_state(MemberState::Left, 1, search.now));
+    assert!(attempt.is_over(&View::new(2, left, before.members().clone())));
+}
+
+#[test]
+fn member_from_before_the_restart_is_tried_only_as_a_seed() {
+    let mut search = Search::new(1);
+    let restored = Arc::new(BTreeSet::from(["n1".into()]));
+    let view = view(states(0, 2, 0), search.now).with_restored(restored);
+
+    let attempts = search.attempts(50, &view, &Seeds::default());
+    assert_eq!(BTreeSet::from_iter(attempts.iter().map(|attempt| attempt.addr)), [addr(2)].into());
+
+    let mut seeds = Seeds::default();
+    seeds.note_as(addr(8), SeedIdentity::Member("n1".into()));
+    assert_eq!(seeds.missing(&view, &mut Vec::new()), [addr(8)]);
+}
+
+#[test]
 fn seeds_are_bounded_and_the_last_used_ones_stay() {
     let mut seeds = Seeds::default();
     for i in 0..100 {

@@ -206,8 +206,9 @@ fn state_sender_is_found_by_its_address() {
         alive: Alive { id: node(name), addr: ([10, 0, 0, host], port).into(), ..alive_message() },
         state: MemberState::Alive,
     };
-    let members = [alive("a", 1, 1), alive("b", 2, 1), alive("c", 2, 2)];
-    let mut written = encode_state_header(4, 4, true);
+    let predecessor = Remembered { state: MemberState::Dead, ..alive("d", 1, 1) };
+    let members = [alive("a", 1, 1), alive("b", 2, 1), alive("c", 2, 2), predecessor];
+    let mut written = encode_state_header(5, 4, true);
     for member in &members {
         append_remembered(member, &mut written);
     }
@@ -314,6 +315,15 @@ fn messages_before_a_damaged_part_of_a_packet_are_kept() {
     let parts = receive(bytes("0702000900090b81a55365714e6f010b81")).unwrap();
     assert!(matches!(parts[..], [Ok(Message::Nack(Nack { seq: 1 })), Err(_)]), "{parts:?}");
     assert_eq!(receive(bytes("0702000900090b81")), Err(WireError::Truncated));
+
+    // Nested compound messages can hold more messages than this node reads from one packet.
+    let nack = bytes("0b81a55365714e6f01");
+    let mut full = Vec::new();
+    framing::put_compound(&[&nack[..]; 255], &mut full).unwrap();
+    let mut nested = Vec::new();
+    framing::put_compound(&[&full, &nack], &mut nested).unwrap();
+    let is_read = Vec::from_iter(receive(nested).unwrap().iter().map(Result::is_ok));
+    assert_eq!(is_read, [vec![true; 255], vec![false]].concat());
 }
 
 #[test]
@@ -334,9 +344,15 @@ fn replayed_packet_is_dropped_even_where_plaintext_is_accepted() {
 #[test]
 fn checksum_depends_on_the_highest_version_of_the_receiver() {
     let receiver = |max| Some(crate::membership::Versions::from_bytes([1, max, 2, 0, 0, 0]));
-    let cases = [(2, receiver(5), true), (2, receiver(4), false), (2, None, false), (5, None, true)];
-    for (hashicorp_protocol, receiver, has_checksum) in cases {
-        let config = Config { wire: Wire::HashiCorp, hashicorp_protocol, ..Config::lan() };
+    let cases = [
+        (true, 2, receiver(5), true),
+        (true, 2, receiver(4), false),
+        (true, 2, None, false),
+        (true, 5, None, true),
+        (false, 5, receiver(5), false),
+    ];
+    for (packet_checksum, hashicorp_protocol, receiver, has_checksum) in cases {
+        let config = Config { wire: Wire::HashiCorp, hashicorp_protocol, packet_checksum, ..Config::lan() };
         let mut body = vec![0; 1400];
         let mut packer = Packer::body(&mut body).speaking(Wire::HashiCorp);
         assert!(packer.push(&golden()[0].0));
@@ -386,6 +402,8 @@ fn stream_messages_authenticate_the_stream_label() {
         assert_eq!(plain.unwrap_message(b"town", encrypted, 1000), Err(WireError::Sealed));
         let written = plain.wrap_message(b"town", compress, text.clone()).unwrap();
         assert_eq!(other.unwrap_message(b"town", written.clone(), 1000), Err(WireError::Unsealed));
+        let mut lenient = codec(&config, "town", &[1], EncryptionMode::Outgoing);
+        assert_eq!(lenient.unwrap_message(b"town", written.clone(), 1000), Ok((text.clone(), false)));
         assert_eq!(plain.unwrap_message(b"town", written, 1000), Ok((text.clone(), false)));
     }
 }

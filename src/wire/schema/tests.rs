@@ -308,6 +308,7 @@ mod compared {
             assert_eq!(differs.unwrap().to_string(), "`last` is written as u8 and read as text");
         }
         assert!(compare(&Shape::Unknown, &known()).is_same());
+        assert!(!compare(&scalar(Scalar::U8), &scalar(Scalar::Text)).is_same());
     }
 }
 

@@ -46,6 +46,11 @@ fn report_silence(fixture: &mut Fixture, helper: &AskedHelper) {
     };
     assert!(fixture.detector.expects_report(&report, helper.addr));
     assert!(!fixture.detector.expects_report(&report, addr(99)), "from another address");
+    let by_another_name = Suspect { from: "stranger".into(), ..report.clone() };
+    assert!(!fixture.detector.expects_report(&by_another_name, helper.addr));
+    let own_suspicion = Suspect { evidence: Evidence::Silent { helpers: 1 }, ..report.clone() };
+    assert!(!fixture.detector.expects_report(&own_suspicion, helper.addr));
+
     fixture.detector.report(&report, helper.addr, fixture.now).unwrap();
 }
 

@@ -45,6 +45,18 @@ fn finish(fixture: &mut Fixture, seq: u32, outcome: DialOutcome) -> (Option<Evid
 }
 
 #[test]
+fn closed_connection_causes_no_probe_if_probes_or_tcp_pings_are_disabled() {
+    let without_probes = Config { probe_interval: Duration::ZERO, ..Config::lan() };
+    let without_tcp_pings = Config { disable_tcp_pings_for: ["m1".to_owned()].into(), ..Config::lan() };
+    for config in [without_probes, without_tcp_pings] {
+        let mut fixture = Fixture::with(3, config);
+        fixture.detector.next_probe = [None, None];
+        fixture.detector.connection_closed(&member(1), true, DIRECT, fixture.now);
+        assert_eq!(fixture.detector.due(), None);
+    }
+}
+
+#[test]
 fn meaning_of_a_dial_depends_on_the_route_and_the_close() {
     use DialOutcome::{Closed, HostUnreachable, Refused, Unanswered};
     let (refused, silent) = (Some(Evidence::Refused), Some(Evidence::Silent { helpers: 0 }));

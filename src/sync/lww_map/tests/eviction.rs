@@ -82,6 +82,14 @@ fn item_counts_as_evicted_only_with_its_last_entry() {
 }
 
 #[test]
+fn item_counts_as_evicted_if_its_other_entry_was_removed() {
+    let removal = Write::new(&3_u16.to_be_bytes(), None, 2000 * MINUTE);
+    let mut map = map_of([protected(2, 10, 2000), removal]);
+    assert_eq!(evict_next(&mut map), [2]);
+    assert_eq!(map.evicted().protected, 1);
+}
+
+#[test]
 fn evicted_write_stays_evicted_and_overrides_an_older_one() {
     let mut map = map_of([protected(2, 10, 2000), protected(4, 20, 2000)]);
     evict_next(&mut map);
@@ -183,4 +191,14 @@ fn each_call_drops_a_limited_number_of_expired_entries_oldest_first() {
 
     map.evict(usize::MAX, now, |_| {});
     assert_eq!((map.len(), map.evicted()), (0, Evicted::default()));
+}
+
+#[test]
+fn expiry_is_limited_by_the_class_that_has_too_many_old_writes() {
+    let old_protected = [10, 20, 30].map(|minute| protected(minute, minute.into(), 2000));
+    let old_unprotected = [16, 18].map(|minute| unprotected(minute, minute.into(), 2000));
+    let map = map_of(old_protected.into_iter().chain(old_unprotected));
+
+    let cutoffs = [0, 1, 2, 3].map(|max_writes| map.limit_expiry(NOW, max_writes));
+    assert_eq!(cutoffs, [10 * MINUTE + 1, 18 * MINUTE + 1, 30 * MINUTE + 1, NOW]);
 }

@@ -210,6 +210,7 @@ fn each_kind_of_bad_packet_has_its_reason() {
         (with(0, 0xC0), WireError::Foreign),
         (with(1, 1), WireError::Sealed),
         (with(1, 2), WireError::Checksum),
+        (with(1, 3), WireError::Flags),
         (with(1, 4), WireError::Compressed),
         (with(1, 8), WireError::Flags),
         (with(1, 16), WireError::Flags),
