@@ -487,6 +487,23 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn changes_are_listed_only_if_they_are_few_and_the_pages_correspond() {
+        let old = roster(100);
+        let mut new = old.clone();
+        new.remove("n5");
+        new.put(member(100, MemberState::Alive));
+
+        let changes = new.changes_since(&old, 2).unwrap();
+        let names = changes.map(|members| Vec::from_iter(members.iter().map(|member| member.name())));
+        assert_eq!(names, [["n5"], ["n100"]]);
+        assert!(new.changes_since(&old, 1).is_none());
+
+        let with_more_pages = roster(1000);
+        assert!(with_more_pages.changes_since(&old, usize::MAX).is_none());
+        assert!(MemberMap::new(4).changes_since(&MemberMap::new(3), usize::MAX).is_none());
+    }
+
+    #[test]
     fn a_change_copies_one_page_and_not_the_table() {
         let mut new = roster(5000);
         let old = new.clone();
