@@ -11,6 +11,7 @@ use actix_memberlist::{
     Admit, Cluster, Config, Export, JoinError, MemberState, Merge, Refusal, SharedState, Until,
 };
 use bytes::Bytes;
+use futures_util::future::join_all;
 use memberlist_tests::log::Log;
 use memberlist_tests::{World, ms, paused, secs};
 use tokio::time::{Instant, sleep};
@@ -306,6 +307,31 @@ fn admission_is_checked_once_per_join_and_again_after_a_restart() {
             .await
             .expect("node 3 should be alive again");
         assert_eq!(members(), ["n001", "n002", "n003", "n003"]);
+    });
+}
+
+#[test]
+fn joins_beyond_the_admission_queue_are_refused_and_can_be_repeated() {
+    paused(async {
+        let config = Config {
+            admit_queue_depth: 2,
+            question_timeout: secs(5),
+            tcp_timeout: secs(20),
+            ..Config::lan()
+        };
+        let mut world = World::new(5, config);
+        guarded(&mut world, 6, 0, Behaviour::Prompt, Behaviour::Late).await;
+        let join = async |node: &Cluster| node.join(&["10.0.0.1:7946"]).await.map(drop);
+
+        let results = join_all(world.nodes[1..].iter().map(join)).await;
+        let refusal = JoinError::Refused(Refusal::Vetoed("too many pending admission requests".into()));
+        assert_eq!(Vec::from_iter(results.into_iter().filter_map(Result::err)), vec![refusal; 3]);
+        assert_eq!(world.nodes[0].metrics().dropped["gate_crowded"], 3);
+
+        for node in &world.nodes[1..] {
+            assert_eq!(join(node).await, Ok(()));
+        }
+        world.all_see(6, TIMEOUT).await;
     });
 }
 

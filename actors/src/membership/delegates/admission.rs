@@ -27,7 +27,7 @@ impl Delegates {
 
         // One reference is the actor's own, and each other reference belongs to a pending request.
         let pending_count = Rc::strong_count(&self.state.borrow().pending_admissions) - 1;
-        if pending_count > self.node.core.config.admit_queue_depth {
+        if pending_count >= self.node.core.config.admit_queue_depth {
             self.node.core.counters.count_drop(UpdateDropReason::GateCrowded);
             let reason = "too many pending admission requests".to_owned();
             send_decision(&self.node.shared, requester, Err(reason));
