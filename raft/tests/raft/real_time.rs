@@ -87,7 +87,7 @@ fn write_rows(file: &Path, meta: &[(&str, &[u8])], log: &[(u64, &[u8])], pieces:
 }
 
 #[test]
-fn file_of_format_1_opens() {
+fn file_of_format_1_opens_only_if_it_is_complete() {
     real(async {
         let (directory, node) = (Directory::new(), started(local("a")).await);
         // Voter 7 of group 9, in term 2. The snapshot covers entries 0 to 3.
@@ -104,6 +104,15 @@ fn file_of_format_1_opens() {
         let log: [(_, &[u8]); 3] =
             [(4, b"\x02\x07\x04\x00"), (5, b"\x02\x07\x05\x01\x08\x00\x03key\x05\x01y"), (6, &membership)];
         let pieces: [(_, &[u8]); 2] = [((4, 0), b"\x01\x03key"), ((4, 5), b"\x05\x01x\x44")];
+
+        write_rows(&directory.file("short"), &meta, &log, &pieces[..1]);
+        assert_error_contains(
+            start(&node, &directory.file("short")).await,
+            "incomplete snapshot: 5 of 9 bytes",
+        );
+        write_rows(&directory.file("unnumbered"), &meta[1..], &log, &pieces);
+        assert_error_contains(start(&node, &directory.file("unnumbered")).await, "missing format version");
+
         write_rows(&directory.file("voter"), &meta, &log, &pieces);
         let _voter = start(&node, &directory.file("voter")).await.unwrap();
         assert_eq!(read(&RaftLeaseStore::new(&node, ["a"])).await, (6, "y".into()));

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use actix_memberlist::{
     Cluster, Config, JoinError, LogCause, MemberEvent, MemberState, Refusal, Replay, Until,
 };
+use memberlist_tests::campaign::spawn;
 use memberlist_tests::log::Log;
 use memberlist_tests::{IMMEDIATE, World, addr, drain, events, ms, paused, secs, seed, silent};
 use tokio::time::{Instant, sleep, timeout};
@@ -249,6 +250,26 @@ fn a_thousand_seeds_of_which_half_are_dead_are_joined_within_two_seconds() {
         assert!(start.elapsed() <= Config::lan().join_timeout + ms(10), "{:?}", start.elapsed());
         assert_eq!((joined.reached.len(), joined.failed.len()), (live, 500));
     });
+}
+
+#[test]
+fn join_is_busy_while_other_joins_use_all_streams() {
+    for (other_joins, expected) in [(3, None), (4, Some(JoinError::Busy))] {
+        paused(async {
+            let mut world = World::new(6, Config { max_streams: 4, ..silent() });
+            world.start(2).await;
+            for i in 200..200 + other_joins {
+                world.network.cut(addr(0), addr(i));
+                let node = world.nodes[0].clone();
+                spawn(async move { node.join_seeds(&[seed(i)]).await });
+            }
+            sleep(ms(10)).await;
+
+            let error = world.nodes[0].join_seeds(&[seed(1)]).await.err();
+            assert_eq!(error, expected);
+            assert_eq!(world.nodes[0].metrics().dropped["too_many_streams"], u64::from(expected.is_some()));
+        });
+    }
 }
 
 #[test]

@@ -149,6 +149,26 @@ fn node_without_the_job_can_pause_it_and_a_wrong_name_is_refused() {
 }
 
 #[test]
+fn pause_is_unconfirmed_while_the_owner_cannot_reach_a_replica() {
+    in_mode(false, Schedule::every(HOUR), async |cluster, app, _| {
+        cluster.start(3, app.release()).await;
+        sleep(HOUR + MINUTE).await;
+        let owner = app.runner(&cluster);
+        let cut_off = (owner + 1) % 3;
+        let operator = (owner + 2) % 3;
+        cluster.partition(&[owner], &[cut_off]);
+
+        let result = services(&cluster, operator).await.pause_job(JOB, None).await;
+        let Err(JobCommandError::Unconfirmed(reason)) = result else { panic!("{result:?}") };
+        assert_eq!(
+            reason,
+            format!("{} lacks it: no confirmation in time", cluster.node(cut_off).view().local().name())
+        );
+        assert!(metrics(&cluster, owner).is_paused);
+    });
+}
+
+#[test]
 fn commands_fail_while_the_lease_store_is_down_and_start_no_run_later() {
     in_mode(true, Schedule::every(HOUR), async |cluster, app, _| {
         cluster.start(2, app.release()).await;

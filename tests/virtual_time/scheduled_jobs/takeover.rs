@@ -253,6 +253,28 @@ fn result_survives_a_short_outage_of_the_lease_store() {
 }
 
 #[test]
+fn job_continues_after_a_call_that_the_lease_store_never_answers() {
+    in_mode(true, Schedule::every(MINUTE), async |cluster, app, log| {
+        let origin = midnight(&cluster);
+        let condition = &app.lease_store.as_ref().unwrap().condition;
+        cluster.start(1, app.release()).await;
+
+        sleep_until(&cluster, origin + secs(60) + secs(1) / 2).await;
+        condition.set(Condition::Silent);
+        sleep(secs(1)).await;
+        condition.set(Condition::Good);
+
+        sleep_until(&cluster, origin + secs(130)).await;
+        assert_eq!(app.history(origin), [(60, true), (120, true)]);
+        let warnings = log.with("cannot read or write the record");
+        assert!(
+            matches!(&warnings[..], [only] if only.fields.contains("has not answered within")),
+            "{warnings:?}"
+        );
+    });
+}
+
+#[test]
 fn write_with_an_unknown_outcome_costs_no_run() {
     in_mode(true, Schedule::every(MINUTE), async |cluster, app, _| {
         let (origin, condition): (_, Rc<Cell<Condition>>) =
