@@ -51,7 +51,7 @@ pub mod tagged_kind;
 #[cfg(test)]
 mod golden;
 #[cfg(test)]
-mod limits;
+mod tests;
 
 pub use self::capabilities::Wire;
 pub use self::error::WireError;
