@@ -297,7 +297,10 @@ mod tests {
 
     #[test]
     fn later_alive_message_does_not_rewrite_a_death() {
-        let (mut history, now, x) = (AccusationHistory::default(), Instant::now(), NodeId::new("x", 1));
+        let mut history = AccusationHistory::default();
+        let now = Instant::now();
+        let x = NodeId::new("x", 1);
+
         history.note(&x, &accused("a", &[], now), AccusationOutcome::Dead(now));
         history.refuted(&x, now);
         assert_eq!(history.of("x").unwrap().accusations[0].1, AccusationOutcome::Dead(now));

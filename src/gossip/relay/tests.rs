@@ -309,6 +309,7 @@ fn unacknowledged_relay_is_repeated_once_and_then_goes_to_other_members() {
     }
 
     assert_eq!(attempts.len(), 1 + MAX_RETRIES as usize);
+    assert!(attempts.iter().all(|receivers| !receivers.is_empty()));
     assert_eq!(attempts[0], attempts[1]);
     for pair in attempts[1..].windows(2) {
         assert!(pair[1].iter().all(|receiver| !pair[0].contains(receiver)), "{attempts:?}");

@@ -172,7 +172,8 @@ fn member_that_is_suspected_as_often_as_its_peers_is_not_flapping() {
     let limit = fixture.table.config().flap_limit;
     for n in 0..2 * limit {
         for (name, first, host) in [("x", 5, 2), ("other0", 1, 50), ("other1", 1, 51), ("other2", 1, 52)] {
-            let (id, incarnation) = (NodeId::new(name, RUN), first + n);
+            let id = NodeId::new(name, RUN);
+            let incarnation = first + n;
             let m = Suspect { id, incarnation, from: "other3".into(), evidence: FULL };
             let suspected = fixture.decide(|table, now, rng| table.suspect(&m, now, rng));
             assert_eq!(names(&suspected.unwrap()), ["suspected"]);
