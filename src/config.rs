@@ -303,6 +303,7 @@ mod tests {
     fn hashicorp_wire_disables_settings_that_need_evidence() {
         let config = Config { wire: Wire::HashiCorp, hashicorp_protocol: 4, ..Config::lan() }.on_its_wire();
         assert!(!config.own_verdicts && !config.early_verdicts && !config.weigh_accusers);
+        assert!(!config.compare_views);
         assert_eq!((config.flap_probation, config.flap_limit), (Duration::ZERO, 0));
         assert_eq!(config.versions().protocol, VersionRange { min: 1, max: 5, current: 4 });
         assert_eq!(Config::lan().on_its_wire(), Config::lan());

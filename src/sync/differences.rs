@@ -391,6 +391,21 @@ mod tests {
     }
 
     #[test]
+    fn members_of_a_bucket_that_is_empty_on_the_peer_are_sent() {
+        let own = view(table(2 * MEMBERS_PER_BUCKET, 1));
+        let bucket = |member: &Member| bucket_of(hash_name(member), 2);
+        let unknown = own.all().filter(|member| bucket(member) != bucket(own.local()));
+        let unknown: BTreeSet<_> = unknown.map(|member| member.name().to_owned()).collect();
+        assert!(!unknown.is_empty());
+
+        let mut peer = table(2 * MEMBERS_PER_BUCKET, 2);
+        for name in &unknown {
+            peer.remove(name);
+        }
+        assert_eq!(exchange(&own, &view(peer), 0).0, [unknown, BTreeSet::new()]);
+    }
+
+    #[test]
     fn many_dead_members_are_asked_for_some_at_a_time() {
         let [a, b] = [MemberState::Dead, MemberState::Left].map(|state| {
             let mut members = table(600, 1);

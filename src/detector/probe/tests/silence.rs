@@ -105,13 +105,48 @@ fn rounds_end_early_again_only_after_a_prompt_ack() {
     }
 }
 
-#[test]
-fn late_acks_of_a_slow_member_are_not_packet_loss() {
+/// Returns `true` if a round that ends in this way makes an almost lossy network lossy.
+fn counts_as_packet_loss(end_round: impl FnOnce(&mut Fixture, u32, &[AskedHelper])) -> bool {
     let IndirectRound { mut fixture, seq, helpers } = indirect_round();
     fixture.lose_pings(4);
-    fixture.detector.refuted(&helpers[0].request.target);
-    fixture.ack(seq).unwrap();
     assert!(!fixture.detector.losses.is_lossy());
+
+    end_round(&mut fixture, seq, &helpers);
+    fixture.detector.losses.is_lossy()
+}
+
+#[test]
+fn failed_round_is_packet_loss_only_if_a_nack_is_missing() {
+    for (nacks, expected) in [(0, true), (2, true), (3, false)] {
+        let is_loss = counts_as_packet_loss(|fixture, _, helpers| {
+            for helper in &helpers[..nacks] {
+                nack(fixture, helper);
+            }
+            verdict(fixture);
+        });
+        assert_eq!(is_loss, expected, "{nacks} nacks");
+    }
+}
+
+#[test]
+fn ack_that_is_late_or_takes_another_path_is_packet_loss() {
+    assert!(counts_as_packet_loss(|fixture, seq, _| {
+        fixture.ack(seq).unwrap();
+    }));
+    assert!(counts_as_packet_loss(|fixture, _, helpers| {
+        fixture.ack(helpers[0].request.seq).unwrap();
+    }));
+    assert!(counts_as_packet_loss(|fixture, seq, _| {
+        fixture.stream_ping(seq, StreamPingOutcome::Answered).unwrap();
+    }));
+}
+
+#[test]
+fn late_acks_of_a_slow_member_are_not_packet_loss() {
+    assert!(!counts_as_packet_loss(|fixture, seq, helpers| {
+        fixture.detector.refuted(&helpers[0].request.target);
+        fixture.ack(seq).unwrap();
+    }));
 }
 
 #[test]

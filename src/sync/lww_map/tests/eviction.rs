@@ -75,6 +75,18 @@ fn unprotected_entries_go_first_then_expired_ones_and_then_the_oldest() {
 }
 
 #[test]
+fn eviction_ends_when_the_memory_equals_the_budget() {
+    let mut map = map_of([protected(2, 10, 2000), protected(4, 20, 2000)]);
+    let mut smaller = map_of([protected(2, 10, 2000), protected(4, 20, 2000)]);
+    assert_eq!(evict_next(&mut smaller), [2]);
+
+    map.evict(map.memory(), NOW, |_| {});
+    assert_eq!(map.evicted().protected, 0);
+    map.evict(smaller.memory(), NOW, |_| {});
+    assert_eq!(map.evicted().protected, 1);
+}
+
+#[test]
 fn item_counts_as_evicted_only_with_its_last_entry() {
     let mut map = map_of([protected(2, 10, 2000), protected(3, 20, 2000)]);
     assert_eq!((evict_next(&mut map), map.evicted().protected), (vec![2], 0));
