@@ -531,6 +531,17 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn sample_of_a_large_map_inspects_only_the_chosen_members() {
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(2);
+        let mut inspected = 0;
+        let sample = roster(1000).sample(3, &mut rng, |_| {
+            inspected += 1;
+            true
+        });
+        assert_eq!((sample.len(), inspected), (3, 3));
+    }
+
+    #[test]
     fn sample_finds_rare_matches() {
         let (mut roster, mut rng) = (roster(1000), Xoshiro256PlusPlus::seed_from_u64(2));
         roster.put(member(77, MemberState::Suspect));

@@ -109,3 +109,16 @@ impl Refusal {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_known_code_decodes_to_its_refusal() {
+        for code in 0..=11 {
+            assert_eq!(Refusal::of_code(code).code(), code);
+        }
+        assert_eq!(Refusal::of_code(12), Refusal::Vetoed("refusal 12".into()));
+    }
+}

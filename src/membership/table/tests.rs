@@ -635,6 +635,28 @@ fn new_address_is_accepted_whether_the_member_was_alive_suspect_or_dead() {
 }
 
 #[test]
+fn only_a_member_that_is_new_returns_or_moves_needs_admission() {
+    let needs_admission = |state, message: Alive| {
+        let mut fixture = Fixture::with_x();
+        match state {
+            S => drop(fixture.suspect("x", RUN, 5, "a").unwrap()),
+            D => drop(fixture.dead("x", RUN, 5, "a").unwrap()),
+            _ => {}
+        }
+        let decision = fixture.table.alive(&message, fixture.now, &mut fixture.rng).unwrap();
+        decision.introduces().is_some_and(|member| member.id == message.id && member.addr == message.addr)
+    };
+
+    assert!(needs_admission(A, alive("y", RUN, 1, 3)));
+    assert!(needs_admission(A, alive("x", RUN + 1, 6, 2)));
+    for state in [A, S, D] {
+        let with_new_metadata = Alive { meta: Bytes::from_static(b"new"), ..alive("x", RUN, 6, 2) };
+        assert_eq!(needs_admission(state, with_new_metadata), state == D, "{state:?}");
+        assert!(needs_admission(state, alive("x", RUN, 6, 99)), "{state:?}");
+    }
+}
+
+#[test]
 fn member_that_flapped_is_back_at_once_at_another_address() {
     let mut fixture = Fixture::with_x();
     fixture.dead("x", RUN, 5, "a").unwrap();
