@@ -29,7 +29,8 @@ fn accusation_without_any_nack_is_not_broadcast() {
     assert_eq!((to, run), (addr(2), RUN));
     assert!(matches!(sent, Message::Suspect(Suspect { incarnation: 5, .. })), "{sent:?}");
     // The notification may be lost, so it is repeated.
-    let (start, mut sent) = (fixture.now, Vec::new());
+    let start = fixture.now;
+    let mut sent = Vec::new();
     let effects = loop {
         let effects = fixture.next_due();
         let Some((to, _, message)) = &effects.tell else { break effects };
@@ -242,8 +243,11 @@ fn dead_message_counts_only_the_accusers_that_are_still_members() {
     let secs = Duration::from_secs;
     let mut fixture = Fixture::with_x_and(Config { own_verdicts: true, ..trusting_config() });
     assert_eq!(names(&fixture.dead("other0", RUN, 1, "other0").unwrap()), ["left"]);
-    let (id, from, by) = (NodeId::new("x", RUN), "other3".into(), "other0".into());
-    let (confirmed_by, evidence) = (vec!["other1".into()], Evidence::Refused);
+    let id = NodeId::new("x", RUN);
+    let from = "other3".into();
+    let by = "other0".into();
+    let confirmed_by = vec!["other1".into()];
+    let evidence = Evidence::Refused;
     fixture.dead_message(&Dead { id, incarnation: 5, from, by, confirmed_by, evidence }).unwrap();
     assert!(fixture.wait(secs(23)).is_empty(), "only one accuser counts");
     let [Change::Dead { why, .. }] = &fixture.wait(secs(1))[..] else { panic!("expected x to be dead") };
