@@ -12,9 +12,9 @@ use futures_util::FutureExt;
 use memberlist_tests::campaign::spawn;
 use memberlist_tests::log::Log;
 use memberlist_tests::{cluster_test, ms, secs};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::{NAME, Post, start_services};
+use super::{NAME, Post, Singletons, start_services};
 
 /// The events of all replicas, in order.
 #[derive(Clone, Default)]
@@ -112,6 +112,48 @@ async fn steady_messages_do_not_delay_a_move_and_each_is_handled_or_refused(clus
 
     expected.extend(["Replaced".into(), "successor".into()]);
     assert_eq!(events.take(), expected);
+}
+
+#[cluster_test(seeds = 3)]
+async fn name_is_unavailable_for_less_than_a_second_when_a_deploy_moves_it(cluster: TestCluster) {
+    let application = async |node| {
+        let services = start_services(&node).await;
+        let candidate = services.clone();
+        spawn(async move { Singletons::default().compete(&candidate, |_| ()).await });
+        services
+    };
+    cluster.start(3, application).await;
+    sleep(secs(5)).await;
+
+    let mut outages = Vec::new();
+    let caller = async {
+        loop {
+            let start = Instant::now();
+            let mut attempts = 1;
+            while !newest_replica_reaches_the_holder(&cluster).await {
+                attempts += 1;
+                sleep(ms(5)).await;
+            }
+            if attempts > 1 {
+                outages.push(start.elapsed());
+            }
+            sleep(ms(5)).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = cluster.rolling_deploy(application) => {}
+        () = caller => {}
+    }
+
+    assert!(!outages.is_empty() && outages.iter().all(|outage| *outage < secs(1)), "{outages:?}");
+    assert!(newest_replica_reaches_the_holder(&cluster).await);
+}
+
+async fn newest_replica_reaches_the_holder(cluster: &TestCluster) -> bool {
+    let newest = cluster.replicas().into_iter().rfind(|replica| replica.is_ready()).unwrap();
+    let Ok(holder) = newest.app::<Services>().find::<Post>(NAME) else { return false };
+    holder.ask(&Post(0), secs(5)).await.is_ok()
 }
 
 #[cluster_test(seeds = 4)]
