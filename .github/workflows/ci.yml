@@ -56,7 +56,7 @@ jobs:
     # .ci/require installs Debian's packages, and the network namespaces need root. The compiler has a fixed version,
     # because each new one brings new lints, and the stage `api` must understand its rustdoc output.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v5

@@ -60,7 +60,7 @@ jobs:
           # `nightly-semver` reads the latest released commit.
           fetch-depth: 0
       # The compiler of ci.yml, because each new one changes the lints, rustdoc's output and the instruction counts.
-      - uses: dtolnay/rust-toolchain@1.95
+      - uses: dtolnay/rust-toolchain@1.100
         with:
           components: clippy
       - run: .ci/run nightly-lint nightly-docs nightly-semver nightly-counts
@@ -70,7 +70,7 @@ jobs:
     timeout-minutes: 60
     # One test mounts a file system, which needs root.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v5

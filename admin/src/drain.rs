@@ -26,7 +26,6 @@ use actix_web::middleware::{Next, from_fn};
 /// # }
 /// ```
 #[doc(alias = "keep-alive")]
-#[expect(clippy::min_ident_chars, reason = "the released API has these names")]
 pub fn drain_connections<S, B>(
     shutdown: &GracefulShutdown,
 ) -> impl Transform<S, ServiceRequest, Response = ServiceResponse<B>, Error = Error, InitError = ()> + use<S, B>

@@ -155,7 +155,7 @@ impl Report {
 
     /// Records whether the settings that `doctor` compares have changed. Returns a report with only those settings.
     fn record_settings(admin: &AdminState) -> Self {
-        let keys = admin.node.keyring().map(|keyring| keyring.list()).unwrap_or_default();
+        let keys = admin.node.keyring().map_or_default(|keyring| keyring.list());
         let key_ids: Vec<_> = keys.iter().map(|key| key.id().to_string()).collect();
         let (label, _accepted_labels) = admin.node.labels();
         let unix_time = admin.node.now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -247,7 +247,7 @@ impl Handler<AskReport> for Reporter {
     type Result = String;
 
     fn handle(&mut self, _: AskReport, _: &mut Context<Self>) -> String {
-        let report = self.admin.upgrade().map(|admin| Report::local(&admin)).unwrap_or_default();
+        let report = self.admin.upgrade().map_or_default(|admin| Report::local(&admin));
         // A report contains only strings and numbers, so this cannot fail.
         serde_json::to_string(&report).unwrap_or_default()
     }
@@ -295,7 +295,7 @@ impl Handler<AskRoundTrip> for Reporter {
         Box::pin(async move {
             let Some(admin) = admin else { return String::new() };
             let measurement = round_trips::measure(&admin.node, &request.to).await;
-            measurement.map(|json| json.to_string()).unwrap_or_default()
+            measurement.map_or_default(|json| json.to_string())
         })
     }
 }

@@ -15,6 +15,9 @@ use actix_memberlist::prelude::*;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt;
 use tracing_subscriber::prelude::*;
+// Only examples use these crates, but a development dependency cannot be optional.
+#[cfg(feature = "web")]
+use {actix_memberlist_admin as _, actix_ws as _};
 
 /// Parses an option's value with `read`. The error does not add the value to `read`'s message, because the
 /// value may be a key.

@@ -169,7 +169,8 @@ fn decode_text(bytes: &[u8]) -> Result<Zeroizing<String>, KeysError> {
 }
 
 fn decode_utf16(bytes: &[u8], read_unit: fn([u8; 2]) -> u16) -> Result<Zeroizing<String>, KeysError> {
-    let units = bytes.chunks_exact(2).map(|pair| read_unit([pair[0], pair[1]]));
+    let (pairs, _) = bytes.as_chunks();
+    let units = pairs.iter().copied().map(read_unit);
     // The capacity is ample, because a reallocation would leave a copy of the keys in memory.
     let mut text = Zeroizing::new(String::with_capacity(bytes.len() * 2));
     for character in char::decode_utf16(units) {

@@ -146,14 +146,9 @@ fn locked_packages_support_the_stated_rust_version() {
     );
     let packages = locked_packages();
     assert!(packages.len() > 100, "{} packages state one", packages.len());
-    // 1.89 is older than 1.89.1, and the same as 1.89.0.
+    // 1.100 is older than 1.100.1, and the same as 1.100.0.
     let stated = [rust(stated), vec![0]].concat();
-    // Only a Raft voter depends on redb.
-    assert!(read(&root().join("docs/reference/stability.md")).contains("A Raft voter requires Rust 1.90,"));
-    let is_too_new = |(package, version): &&(String, Vec<u32>)| {
-        *version > if package.contains("#redb@") { rust("1.90.0") } else { stated.clone() }
-    };
-    let newer: Vec<_> = packages.iter().filter(is_too_new).map(|(package, _)| package).collect();
+    let newer: Vec<_> = packages.iter().filter(|(_, version)| *version > stated).collect();
     assert!(newer.is_empty(), "the stated Rust is too old: {newer:#?}");
 }
 

@@ -329,7 +329,7 @@ impl Fixture {
 
     /// Repeatedly makes the victim join and crash, and the guest join and leave.
     async fn churn(&self) {
-        for round in 1.. {
+        for round in 1..u64::MAX {
             // With an admission handler, the victim's joins end with a different message.
             let admission = Listener.start();
             let victim =

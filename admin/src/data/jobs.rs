@@ -14,7 +14,7 @@ impl Status for JobStatus {
     const SUBJECT: &str = "jobs";
 
     async fn of_node(node: &Cluster) -> Vec<Self> {
-        running_services(node).map(|services| services.jobs()).unwrap_or_default()
+        running_services(node).map_or_default(|services| services.jobs())
     }
 
     fn key(&self) -> String {

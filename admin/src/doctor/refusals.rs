@@ -123,7 +123,7 @@ fn describe(peer: &RefusedPeer, member: Option<&Arc<Member>>, local: &Member) ->
         return finding(Kind::DuplicateName, text).blaming(&[local.name()]);
     }
 
-    let member_location = member.map(|member| format!(", at {}", member.addr)).unwrap_or_default();
+    let member_location = member.map_or_default(|member| format!(", at {}", member.addr));
     let text = format!(
         "{name} is the name of two nodes: the member{member_location}, and a refused node at {source}"
     );

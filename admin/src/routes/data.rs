@@ -200,7 +200,7 @@ pub(super) async fn pause_job(admin: Data<AdminState>, job: Path<String>, pause:
     let duration = pause.seconds.map(Duration::from_secs);
     let outcome = admin.data.pause_job(&job, duration).await;
 
-    let option = pause.seconds.map(|seconds| format!(" --for {seconds}s")).unwrap_or_default();
+    let option = pause.seconds.map_or_default(|seconds| format!(" --for {seconds}s"));
     let status = log_change(format_args!("jobs pause {job}{option}"), outcome)?;
     respond(&admin, json!({ "job": status }))
 }

@@ -65,7 +65,7 @@ pub(super) async fn info(admin: Data<AdminState>) -> RouteResult {
     let view = node.view();
     let local = view.local();
     let (label, accepted_labels) = node.labels();
-    let keys = node.keyring().map(|keyring| keyring.list()).unwrap_or_default();
+    let keys = node.keyring().map_or_default(|keyring| keyring.list());
     let key_ids: Vec<_> = keys.iter().map(|key| key.id().to_string()).collect();
 
     let metrics = node.metrics();

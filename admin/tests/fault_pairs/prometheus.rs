@@ -96,7 +96,7 @@ async fn scrape(site: Site, series: Rc<RefCell<Series>>) {
     // Storing only the metrics that the rules use makes promtool several times faster.
     let words = RULES.split(|c: char| !c.is_alphanumeric() && c != '_');
     let used: std::collections::BTreeSet<_> = words.filter(|word| word.starts_with("memberlist_")).collect();
-    for number in site.age().as_secs() / INTERVAL + 1.. {
+    for number in site.age().as_secs() / INTERVAL + 1..u64::MAX {
         tokio::time::sleep(secs(number * INTERVAL).saturating_sub(site.age())).await;
         for host in HOSTS.chain([SPARE]) {
             let text = site.get(host, "/metrics").await.unwrap_or_default();

@@ -112,7 +112,7 @@ fn assert_quiet(ttl: u64, life: impl AsyncFnOnce(&Platform)) {
 
 /// Asks the running pods in turn, forever.
 async fn collect_findings(platform: &Platform, noise: &RefCell<BTreeSet<String>>) {
-    for turn in 0.. {
+    for turn in 0..usize::MAX {
         // Each request reaches all members.
         sleep(ms(500 + 100 * platform.pods().len() as u64)).await;
         let running: Vec<_> = platform.pods().into_iter().filter(|pod| pod.node.is_running()).collect();

@@ -176,7 +176,7 @@ fn check(
 
 /// Logs a user in and fills a cart each second. Requests may fail, which only `doctor` has to explain here.
 async fn serve_users(pod: &Pod) {
-    for user in 0.. {
+    for user in 0..u64::MAX {
         let application = pod.app();
         let _ = application.logins.insert(user * 3 + pod.host as u64, vec![0; 1500]);
         let key = (user % 20).to_string();

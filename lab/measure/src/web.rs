@@ -258,7 +258,7 @@ impl Replica {
     /// Returns the whole response, with its headers.
     async fn get(&self, route: &str, cookie: Option<&str>) -> Result<String, Error> {
         let (mut stream, mut response) = (TcpStream::connect(&self.http_addr).await?, String::new());
-        let cookie = cookie.map(|cookie| format!("cookie: {cookie}\r\n")).unwrap_or_default();
+        let cookie = cookie.map_or_default(|cookie| format!("cookie: {cookie}\r\n"));
         let request =
             format!("GET /{route} HTTP/1.1\r\nhost: localhost\r\n{cookie}connection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;

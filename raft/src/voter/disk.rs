@@ -329,7 +329,8 @@ fn is_new(database: &Database) -> Result<bool, Failure> {
 
 /// Reads a record of the `meta` table.
 fn get<T: DeserializeOwned>(database: &Database, key: &str) -> Result<Option<T>, Failure> {
-    let value = database.begin_read()?.open_table(META)?.get(key)?;
+    let table = database.begin_read()?.open_table(META)?;
+    let value = table.get(key)?;
     Ok(value.map(|value| decode(value.value())).transpose()?)
 }
 

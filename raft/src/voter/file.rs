@@ -56,7 +56,7 @@ fn create(path: &Path) -> io::Result<()> {
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
 
-    let backend = FileBackend::new(options.open(&temporary_path)?).map_err(io::Error::other)?;
+    let backend = FileBackend::new(options.open(&temporary_path)?);
     let database = builder().create_with_backend(backend).map_err(io::Error::other)?;
     drop(database);
     fs::rename(&temporary_path, &path)?;

@@ -4,7 +4,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
-use actix_memberlist_raft::testing::redb::StorageBackend;
+use actix_memberlist_raft::testing::redb::{BackendError, StorageBackend};
 use rand::{Rng, RngExt};
 
 /// The unit of atomic writes, in bytes, unless the disk tears sectors.
@@ -149,18 +149,18 @@ impl Connection {
 }
 
 impl StorageBackend for Connection {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.medium()?.cache.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let medium = self.medium()?;
         let bytes = medium.cache.get(offset as usize..offset as usize + out.len());
-        out.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
+        out.copy_from_slice(bytes.ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?);
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let mut medium = self.begin_change()?;
         let before = medium.cache.len();
         medium.lengths.push(before);
@@ -168,13 +168,13 @@ impl StorageBackend for Connection {
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let medium = self.begin_change()?;
         let mut medium = self.disk.stall_ended.wait_while(medium, |medium| medium.is_stalled).unwrap();
 
         if medium.cuts_power_during_growth && medium.cache.len() > medium.durable.len() {
             medium.ops_until_power_cut = Some(0);
-            return Err(io::Error::other("no power"));
+            return Err(io::Error::other("no power").into());
         }
         if !medium.ignores_flushes {
             let len = medium.cache.len();
@@ -183,7 +183,7 @@ impl StorageBackend for Connection {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let mut medium = self.begin_change()?;
         let range = offset as usize..offset as usize + data.len();
         medium.dirty.extend(range.start / SECTOR..range.end.div_ceil(SECTOR));

@@ -37,8 +37,7 @@ fn actor_and_job_survive_an_election_and_leave_a_partitioned_host() {
         let mut group: Group = Group::new(1, 3, 3).await;
         group.bootstrap().await;
         let (steps, mut hosts) = (Rc::new(RefCell::new(Vec::<(usize, FencingToken)>::new())), Vec::new());
-        for i in 3..6 {
-            let process = &group.processes[i];
+        for (i, process) in group.processes.iter().enumerate().skip(3) {
             let services = Services::start(&process.node).await.unwrap();
             let (fenced, steps) = (services.fenced(process.raft.clone()), steps.clone());
             let holders = fenced.keyed("holder", async |_: ActorKey, token| Ok(Holder(token)));

@@ -199,7 +199,7 @@ impl<'j> Turn<'j> {
     /// newer token means that this replica's lease has expired unnoticed. That can happen in a paused virtual
     /// machine, because its clocks stop.
     async fn wait_as_former_owner(&self, record: &Record) {
-        let token = record.token.map(u64::from).unwrap_or_default();
+        let token = record.token.map_or_default(u64::from);
         self.job.monitor.store_failed(&format!("the record belongs to the later fencing token {token}"));
         self.unless_stopped(sleep(CLOCK_INTERVAL)).await;
     }

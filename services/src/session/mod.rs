@@ -2,7 +2,7 @@
 //!
 //! | framework | feature | module |
 //! |---|---|---|
-//! | `actix-session` 0.12 | `actix-web`, `session`, or `actix-session-0_12` | `actix_session_0_12` |
+//! | `actix-session` 0.12, and `actix-identity` 0.10 | `actix-web`, `session`, or `actix-session-0_12` | `actix_session_0_12` |
 //! | `actix-session` 0.11, and `actix-identity` 0.9 | `actix-session-0_11` | `actix_session_0_11` |
 //! | `tower-sessions` 0.15, and `axum-login` 0.19 | `axum`, or `tower-sessions-0_15` | `tower_sessions_0_15` |
 //!

@@ -183,7 +183,7 @@ impl Rules {
         // A rule that matches `state` but not `base` indicates a login. `base` is matched second, so that a rule
         // which arrives between the two calls cannot make an unchanged value look like a login.
         let matches = self.matches(state);
-        let base_matches = base.map(|base| self.matches(&base.state)).unwrap_or_default();
+        let base_matches = base.map_or_default(|base| self.matches(&base.state));
 
         let mut stamp = match base {
             Some(base) => inherited_stamp(base, &base_matches, state, time),

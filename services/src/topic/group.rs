@@ -145,7 +145,7 @@ impl<M: Send + Sync + 'static> Group<M> {
         {
             return members.split_off(members.len() - max);
         }
-        self.ready.pop_front().map(|(_, members)| members).unwrap_or_default()
+        self.ready.pop_front().map_or_default(|(_, members)| members)
     }
 
     /// Returns the thread that must serve the group now.

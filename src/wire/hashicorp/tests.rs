@@ -228,7 +228,7 @@ fn state_sender_is_found_by_its_address() {
     ] {
         let mut state = read(at);
         assert_eq!((state.header.from.name(), state.header.join, &state.user[..]), (who, true, &b"user"[..]));
-        assert_eq!(state.sender().unwrap().map(|m| m.alive.id.name().to_owned()).unwrap_or_default(), who);
+        assert_eq!(state.sender().unwrap().map_or_default(|m| m.alive.id.name().to_owned()), who);
         assert_eq!(state.namesakes(), &members[1..2]);
         assert!(std::iter::from_fn(|| state.next_member()).eq(members.iter().cloned()) && state.is_empty());
     }

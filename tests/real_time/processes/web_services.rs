@@ -105,7 +105,7 @@ fn write_until_it_stops(http: &str, writer: usize, path: &str) -> Vec<String> {
             204 => acknowledged.push(name),
             status => assert_eq!(status, 503, "{response:?}"),
         }
-        kept = Some(connection).filter(|_| writer.is_multiple_of(2));
+        kept = writer.is_multiple_of(2).then_some(connection);
         thread::sleep(WRITE_INTERVAL);
     }
     acknowledged

@@ -84,9 +84,9 @@ fn first_node_and_joining_nodes_advertise_the_shared_network() {
             add(&mut world, node).await;
             assert_eq!(own(&world.nodes[i]), public(i));
         }
-        for i in 1..3 {
-            world.nodes[i].join(&[&private(0).to_string()]).await.unwrap();
-            let seed = world.nodes[i].view().get("n000").map(|seed| seed.addr);
+        for node in &world.nodes[1..] {
+            node.join(&[&private(0).to_string()]).await.unwrap();
+            let seed = node.view().get("n000").map(|seed| seed.addr);
             assert_eq!(seed, Some(private(0)), "the first answer has the right address");
         }
         assert_stable(&world, &[0, 1, 2].map(private)).await;

@@ -191,7 +191,7 @@ impl WindowsErrors {
     }
 
     fn tell(&self, errors: &AtomicU64) -> io::Result<()> {
-        let told = errors.fetch_update(Relaxed, Relaxed, |waiting| waiting.checked_sub(1));
+        let told = errors.try_update(Relaxed, Relaxed, |waiting| waiting.checked_sub(1));
         if told.is_err() {
             return Ok(());
         }

@@ -471,7 +471,7 @@ impl Peer {
 
     /// Returns the status of the link to this member, or the default status if nothing has been sent yet.
     pub fn status(&self) -> LinkStatus {
-        self.node.links.get(&self.id).map(|link| link.status()).unwrap_or_default()
+        self.node.links.get(&self.id).map_or_default(|link| link.status())
     }
 
     /// Queues an encoded message of type `M`.

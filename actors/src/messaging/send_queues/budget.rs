@@ -36,14 +36,14 @@ impl QueueBudget {
             let fits = bytes == 0 || when_full.fits(self.max, usage, bytes);
             fits.then_some(total + bytes)
         };
-        if self.used.fetch_update(SeqCst, SeqCst, add_if_it_fits).is_ok() {
+        if self.used.try_update(SeqCst, SeqCst, add_if_it_fits).is_ok() {
             return true;
         }
 
         // Set the flag and try again. If capacity is released after the flag is set, the waiters are
         // notified. If it was released earlier, the retry sees it.
         self.has_waiters.store(true, SeqCst);
-        self.used.fetch_update(SeqCst, SeqCst, add_if_it_fits).is_ok()
+        self.used.try_update(SeqCst, SeqCst, add_if_it_fits).is_ok()
     }
 
     /// Reserves `bytes` if so little is used that any sender would get them. Returns whether it has done so.
@@ -54,7 +54,7 @@ impl QueueBudget {
             let is_ample = new_total <= WhenFull::Wait.common_part(self.max);
             is_ample.then_some(new_total)
         };
-        self.used.fetch_update(SeqCst, SeqCst, add_if_ample).is_ok()
+        self.used.try_update(SeqCst, SeqCst, add_if_ample).is_ok()
     }
 
     /// Releases `bytes`, and wakes the senders that are waiting for capacity.

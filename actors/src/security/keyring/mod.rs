@@ -464,7 +464,7 @@ impl Credentials {
 
     pub(crate) fn read(&self) -> CurrentCredentials {
         let LabelsAndMode { labels, sealing } = lock(&self.current).clone();
-        let keys = self.keyring.as_ref().map(Keyring::list).unwrap_or_default();
+        let keys = self.keyring.as_ref().map_or_default(Keyring::list);
         CurrentCredentials { labels, sealing, keys }
     }
 

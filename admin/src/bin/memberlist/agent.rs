@@ -62,7 +62,7 @@ pub(crate) async fn run(options: Options, target: Target, is_json: bool) -> Resu
     let stop_reason = tokio::select! {
         stop_reason = run_until_stopped(&node, &admin, &mut signals, &mut reload) => stop_reason?,
         result = &mut servers => {
-            let cause = result.err().map(|error| format!(": {error}")).unwrap_or_default();
+            let cause = result.err().map_or_default(|error| format!(": {error}"));
             return Err(Failure::refused(format!("the admin server stopped unexpectedly{cause}")));
         }
     };

@@ -101,7 +101,7 @@ impl PersistedTags {
     }
 
     fn file_name(&self) -> String {
-        self.file.as_ref().map(Store::place).unwrap_or_default()
+        self.file.as_ref().map_or_default(Store::place)
     }
 
     pub(crate) fn has_file(&self) -> bool {

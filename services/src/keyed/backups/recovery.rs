@@ -236,7 +236,7 @@ struct CopySurvey<'r> {
 impl<'r> CopySurvey<'r> {
     fn of(candidates: impl Iterator<Item = Candidate<'r>> + Clone) -> Self {
         let needed = needed_copies(candidates.clone());
-        let latest = needed.first().map(|copy| copy.report.history.last()).unwrap_or_default();
+        let latest = needed.first().map_or_default(|copy| copy.report.history.last());
 
         let latest_retired = candidates.map(|copy| &copy.report.retired).max_by_key(|retired| retired.last());
         let missing = latest_retired.filter(|retired| {

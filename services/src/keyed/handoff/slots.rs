@@ -298,7 +298,7 @@ impl Slots {
 
     /// Removes and returns the slots that only wait for the recovery of their states.
     pub(crate) fn take_recoverable(&mut self) -> Vec<Slot> {
-        self.recoverable.as_mut().map(std::mem::take).unwrap_or_default()
+        self.recoverable.as_mut().map_or_default(std::mem::take)
     }
 
     pub(crate) fn open(&mut self, slot: Slot, now: Instant) {

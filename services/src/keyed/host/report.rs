@@ -46,7 +46,7 @@ impl Host {
         let cannot_read_states = self.backups.as_ref().is_some_and(|backups| backups.sampling.has_failed());
 
         // The census counts the states in the store of `keep_state`.
-        let census = self.shared_store().map(|shared_store| shared_store.lock().census()).unwrap_or_default();
+        let census = self.shared_store().map_or_default(|shared_store| shared_store.lock().census());
         let maybe_lost_slots =
             self.shared_store().map_or(0, |shared_store| shared_store.lock().maybe_lost_slots(clock::now()));
 

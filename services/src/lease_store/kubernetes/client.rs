@@ -94,7 +94,7 @@ impl Client {
         let authorization = self.read_file(Server::read_authorization).await?;
         let content_type =
             if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
-        let body_text = body.map(|body| body.to_string()).unwrap_or_default();
+        let body_text = body.map_or_default(|body| body.to_string());
 
         Request::builder()
             .method(method)

@@ -270,7 +270,7 @@ async fn connect_without_tls(config: &Config) -> Result<Connection, tokio_postgr
 fn load_system_roots() -> Result<Trust, String> {
     let loaded = rustls_native_certs::load_native_certs();
     Trust::new(loaded.certs).ok_or_else(|| {
-        let cause = loaded.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
+        let cause = loaded.errors.first().map_or_default(|error| format!(" ({error})"));
         format!("the system has no root certificates{cause}; install them, or name a file in `sslrootcert`")
     })
 }

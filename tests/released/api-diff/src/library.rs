@@ -6,7 +6,7 @@ use std::path::Path;
 use serde_json::Value;
 
 /// The `format_version` of the JSON for which this program was written, and a version of Rust that writes it.
-pub(crate) const KNOWN_FORMAT: (u64, &str) = (57, "1.95");
+pub(crate) const KNOWN_FORMAT: (u64, &str) = (61, "1.100");
 
 /// The modules and features that docs/reference/stability.md excludes from the guarantee.
 const UNSTABLE: [&str; 6] = [
@@ -36,7 +36,7 @@ impl Library {
         let crate_name = file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
         let package =
             list(&metadata["packages"]).iter().find(|package| name(package).replace('-', "_") == crate_name);
-        let features = package.map(|package| package["features"].clone()).unwrap_or_default();
+        let features = package.map_or_default(|package| package["features"].clone());
         let mut library = Self { name: crate_name, json, features, exports: BTreeMap::new() };
 
         let mut exports = BTreeMap::new();

@@ -285,7 +285,7 @@ impl LoadScenario {
 
     /// Sends broadcasts, casts and reliable messages from each steady member in turn. Never returns.
     async fn run_traffic(&self, sent: &RefCell<Vec<SentMessage>>) {
-        for round in 0.. {
+        for round in 0..usize::MAX {
             let from = round % STEADY;
             let sender = &self.world.nodes[from];
             let _ = sender.broadcast_bytes(Broadcast::new(format!("round {round}")));
@@ -305,7 +305,7 @@ impl LoadScenario {
 
     /// Adds, restarts and removes nodes while the churn is enabled. Never returns.
     async fn run_churn(&self) {
-        for round in 0_usize.. {
+        for round in 0..usize::MAX {
             if !self.is_churn_enabled.get() {
                 sleep(secs(1)).await;
                 continue;

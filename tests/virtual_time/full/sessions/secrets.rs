@@ -10,7 +10,8 @@ use super::*;
 const SECRET: &str = "hunter2-hunter2";
 
 pub fn contains_part_of(key: &str, bytes: &[u8]) -> bool {
-    key.as_bytes().chunks_exact(11).any(|part| bytes.windows(part.len()).any(|window| window == part))
+    let (parts, _) = key.as_bytes().as_chunks::<11>();
+    parts.iter().any(|part| bytes.windows(part.len()).any(|window| window == part))
 }
 
 #[test]

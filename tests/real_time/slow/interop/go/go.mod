@@ -1,6 +1,6 @@
 module actix-memberlist/interop
 
-go 1.25.0
+go 1.27.0
 
 require github.com/hashicorp/memberlist v0.7.0
 
