@@ -13,6 +13,7 @@ pub mod moving_host;
 pub mod mtu;
 pub mod networks;
 pub mod one_way;
+pub mod profile;
 pub mod recorder;
 pub mod records;
 pub mod run_ledger;

@@ -4,19 +4,17 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::LazyLock;
 
+use crate::profile;
 use crate::sources::root;
 
 /// The output directory of this test's profile. The first use rebuilds the programs in it, because cargo does not
 /// do that for a test of another package. `.ci/run` builds them beforehand, and sets `PROGRAMS_ARE_BUILT`.
 static OUTPUT: LazyLock<PathBuf> = LazyLock::new(|| {
-    let exe = std::env::current_exe().expect("this test has a path");
-    // target/<profile>/deps/full-<hash>, or target/<profile>/detection
-    let folder = exe.parent().expect("a directory");
-    let output = if folder.ends_with("deps") { folder.parent().expect("its parent") } else { folder };
+    let output = profile::directory();
     if std::env::var_os("PROGRAMS_ARE_BUILT").is_none() {
-        build_all(output);
+        build_all(&output);
     }
-    output.to_owned()
+    output
 });
 
 fn build_all(output: &Path) {

@@ -95,7 +95,8 @@ impl Run {
     /// Follows a printed command, but without cargo.
     fn replay(command: &str) -> Self {
         let (variables, rest) = command.split_once(" cargo test ").unwrap();
-        let (_, arguments) = rest.split_once("--workspace --test virtual_time -- ").unwrap();
+        let (profile, arguments) = rest.split_once("--workspace --test virtual_time -- ").unwrap();
+        assert!(["", "--profile optimized ", "--profile release "].contains(&profile), "{command}");
         Self::with(variables, arguments)
     }
 

@@ -54,11 +54,11 @@ pub(super) fn print_replay(seed: u64, steps: Option<&[usize]>) {
     println!("  replay: {tier}SEED={seed}{steps} {cargo} -- --exact {test} --include-ignored --nocapture");
 }
 
-/// Derives the command from the path of the test program, which ends in `PROFILE/deps/NAME-HASH`.
+/// Derives the command from the path of the test program, whose file name is `NAME-HASH`.
 fn cargo_command() -> Option<String> {
     let path = env::current_exe().ok()?;
     let (program, _hash) = path.file_name()?.to_str()?.rsplit_once('-')?;
-    let profile = match path.ancestors().nth(2)?.file_name()?.to_str()? {
+    let profile = match crate::profile::directory().file_name()?.to_str()? {
         "debug" => String::new(),
         name => format!(" --profile {name}"),
     };
