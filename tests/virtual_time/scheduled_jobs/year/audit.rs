@@ -107,6 +107,12 @@ impl Audit {
         assert_eq!(counted("panic"), billing.ledger.count(Ending::Panicked), "the panics: {counts:?}");
     }
 
+    /// Returns whether the library has counted each night whose runs all fail.
+    pub fn has_counted_failures(&mut self, cluster: &TestCluster) -> bool {
+        let expected = self.expected_skips.values().filter(|reason| **reason == "failures").count() as u64;
+        self.counts(cluster).get("failures").is_some_and(|counted| *counted >= expected)
+    }
+
     /// Returns whether two runs may have started on different sides of a partition, without a lease store.
     fn are_on_two_sides(&self, billing: &Billing, first: &RunRecord, second: &RunRecord) -> bool {
         if billing.storage == Storage::LeaseStore || first.replica == second.replica {

@@ -31,6 +31,12 @@ const REPLICAS: usize = 3;
 /// Virtual time in which a run must be complete. A scheduler that is stuck fails the test instead of hanging it.
 const RECOVERY_TIMEOUT: Duration = secs(600);
 
+/// An occurrence whose first attempt is later than this is a catch-up run.
+const CATCH_UP_DELAY: Duration = secs(60);
+
+/// Virtual time in which the retries of an occurrence must end. Their backoffs add up to 14 minutes.
+const RETRIES_TIMEOUT: Duration = secs(1800);
+
 /// How often each kind of fault has hit a run.
 pub type Hits = BTreeMap<String, u32>;
 
@@ -162,8 +168,29 @@ impl Simulation {
         if ending == Ending::Failed {
             self.audit.borrow_mut().expected_skips.insert(number, "failures");
             self.hit("occurrence skipped after failures");
+            self.await_retries_of_catch_up_run(due).await;
         } else {
             self.audit.borrow_mut().check(&self.cluster, &self.billing, number);
+        }
+    }
+
+    /// The next occurrence does not end the retries of a catch-up run. They would end long before it, so they must not
+    /// be skipped with the idle hours.
+    async fn await_retries_of_catch_up_run(&self, due: SystemTime) {
+        let first_attempt =
+            self.billing.ledger.runs().iter().find(|run| run.occurrence == due).unwrap().clock;
+        if first_attempt <= due + CATCH_UP_DELAY {
+            return;
+        }
+
+        let deadline = Instant::now() + RETRIES_TIMEOUT;
+        while !self.audit.borrow_mut().has_counted_failures(&self.cluster) {
+            assert!(
+                Instant::now() < deadline,
+                "the retries continue: {:?}",
+                self.billing.ledger.runs().last()
+            );
+            sleep(secs(5)).await;
         }
     }
 
