@@ -6,7 +6,7 @@ use std::path::PathBuf;
 ///
 /// # Panics
 ///
-/// If the program has been moved out of cargo's directories.
+/// If the path of the executable is unknown, or too short for a directory of cargo.
 pub fn directory() -> PathBuf {
     let program = std::env::current_exe().expect("this program should have a path");
     let parent = program.parent().expect("a directory");
