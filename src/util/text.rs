@@ -21,7 +21,12 @@ impl Display for Shown<'_> {
             if index == max_chars {
                 return f.write_char('…');
             }
-            write!(f, "{}", character.escape_debug())?;
+
+            match character {
+                // Callers quote with `"`, and a backslash before each apostrophe would make sentences hard to read.
+                '\'' => f.write_char(character)?,
+                _ => write!(f, "{}", character.escape_debug())?,
+            }
         }
         Ok(())
     }
@@ -56,6 +61,11 @@ mod tests {
         assert_eq!(name("a\u{202e}b\n\u{1b}[31m").to_string(), "a\\u{202e}b\\n\\u{1b}[31m");
         assert_eq!(name(&"x".repeat(1000)).to_string(), "x".repeat(NAME) + "…");
         assert_eq!(Shown("größe", 5).to_string(), "größe");
+    }
+
+    #[test]
+    fn double_quotes_are_escaped_but_apostrophes_are_not() {
+        assert_eq!(name(r#"the seed's "key""#).to_string(), r#"the seed's \"key\""#);
     }
 
     #[test]
