@@ -100,9 +100,10 @@ impl JoinHealth {
             ),
             Self::DnsFails => Some(DNS_ADVICE),
             Self::SeedsDown(_) => Some(
-                "If replicas are running at the seeds, check the firewall and the port. If they are gone for good, \
-                 remove them from the seeds (`kubectl delete pod --force` for a pod on a lost machine), or run \
-                 `memberlist bootstrap` (or start once with MEMBERLIST_BOOTSTRAP=true). List every replica as a seed.",
+                "If replicas are running at the seeds, check the firewall, the port and their `cidrs_allowed`. If they \
+                 are gone for good, remove them from the seeds (`kubectl delete pod --force` for a pod on a lost \
+                 machine), or run `memberlist bootstrap` (or start once with MEMBERLIST_BOOTSTRAP=true). List every \
+                 replica as a seed.",
             ),
             _ => None,
         }

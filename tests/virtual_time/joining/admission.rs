@@ -12,9 +12,10 @@ use actix_memberlist::{
     Cluster, Config, JoinError, MemberState, Refusal, StartError, Until, VersionRange, Wire,
 };
 use memberlist_tests::altered_network::{Alteration, Altered};
+use memberlist_tests::log::Log;
 use memberlist_tests::loopback::started;
 use memberlist_tests::moving_host::{Machine, anywhere};
-use memberlist_tests::{World, addr, ms, paused, secs};
+use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::names;
@@ -123,6 +124,21 @@ fn empty_network_list_isolates_a_node_and_self_denial_stops_its_start() {
         let Err(StartError::Config(error)) = denied else { panic!("the start must fail") };
         assert_eq!(error.field, "cidrs_allowed");
         assert!(error.limit.contains("10.0.0.4"), "{error}");
+    });
+}
+
+#[test]
+fn warning_of_an_excluded_node_names_the_allow_list_in_its_reason_and_its_advice() {
+    Log::of(|log| async move {
+        let mut world = World::new(14, Config::lan());
+        world.add(world.builder(0).config(allowing(&["10.0.0.1/32"]))).await;
+        world.add(world.builder(1).seeds(seed(0))).await;
+        tokio::time::sleep(secs(100)).await;
+
+        let [warning] = &log.with("too few seeds could be joined")[..] else { panic!("{:?}", log.lines()) };
+        let (reason, advice) = warning.fields.split_once("advice=").expect("the warning has advice");
+        assert!(reason.contains("the seed's cidrs_allowed"), "{reason}");
+        assert!(advice.contains("cidrs_allowed"), "{advice}");
     });
 }
 
