@@ -496,6 +496,10 @@ settings! {
     /// Versions of the application's own protocol. Two nodes can be in the same cluster only if each supports
     /// the other's current version.
     ///
+    /// A seed refuses a node that is incompatible with any live member that it knows. As in HashiCorp's memberlist,
+    /// two incompatible nodes can both be admitted if they join different seeds at the same moment. They then
+    /// never list each other.
+    ///
     /// Requires `min <= current <= max`. Default: all zero.
     delegate_version: VersionRange as Nested<VersionRange> = VersionRange { min: 0, max: 0, current: 0 };
 

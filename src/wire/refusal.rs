@@ -46,7 +46,8 @@ pub enum Refusal {
     /// The peer has reached its connection limit.
     #[error("the peer is at capacity; retry later")]
     Crowded,
-    /// The application rejected the node. The string gives the reason.
+    /// The application rejected the node. The string gives the reason. HashiCorp's wire protocol has no codes for
+    /// refusals, so every refusal that a peer sends in that protocol has this variant.
     #[error("vetoed: {0}")]
     Vetoed(String),
 }

@@ -581,7 +581,8 @@ impl ClusterBuilder {
     /// behind which even one new replica can found a second cluster.
     ///
     /// New replicas can found a second cluster if DNS omits the running one for 15 s, or if no seed refuses
-    /// them and one of the later rows applies.
+    /// them and one of the later rows applies. With HashiCorp's wire protocol, every peer counts as having found the
+    /// cluster.
     ///
     /// A lone replica that relies on its rejoin file may be cut off, so its shared values and sessions stay unsynced,
     /// unless all members in the file have closed ports. Their readiness checks keep the replica unready in the

@@ -30,6 +30,8 @@ pub enum Admit {
     /// Asks whether to allow a join between this node and another node. Both nodes ask their applications,
     /// and the join is cancelled if either application rejects it. The request is sent for every join, even
     /// if the joining node is already a member.
+    ///
+    /// With [`Wire::HashiCorp`](crate::Wire::HashiCorp), only the seed's rejection keeps the two sides apart.
     Merge {
         /// The address of the other node.
         from: SocketAddr,

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::atomic::Ordering::SeqCst;
 
 use actix_memberlist::testing::memory::Firewall;
-use actix_memberlist::{ClusterBuilder, Config, JoinState, Key, SyncState};
+use actix_memberlist::{ClusterBuilder, Config, JoinState, Key, SyncState, Wire};
 use memberlist_tests::log::Log;
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use tokio::time::sleep;
@@ -88,6 +88,24 @@ fn replica_whose_only_seed_is_refused_stays_unready() {
         assert_eq!(ready(&world), [true, false, false, false]);
         let reason = world.nodes[3].readiness().to_string();
         assert!(reason.contains("a seed refuses this peer"), "{reason}");
+    });
+}
+
+#[test]
+fn with_hashicorp_wire_a_misconfigured_replica_is_unready_only_until_it_has_a_peer() {
+    paused(async {
+        let mut world = World::new(1, Config { wire: Wire::HashiCorp, ..Config::lan() });
+        let names = dns(0..3);
+        world.add(world.builder(0)).await;
+
+        world.add(replica(&world, &names).key(wrong_key())).await;
+        sleep(secs(120)).await;
+        assert_eq!(ready(&world), [true, false]);
+
+        world.add(replica(&world, &names).key(wrong_key())).await;
+        sleep(secs(60)).await;
+        assert_eq!(ready(&world), [true; 3]);
+        assert_eq!(world.nodes[0].view().alive_count(), 1);
     });
 }
 
