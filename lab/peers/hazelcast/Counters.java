@@ -80,7 +80,7 @@ public class Counters {
         network.getInterfaces().setEnabled(true).addInterface(HOST);
         network.getJoin().getMulticastConfig().setEnabled(false);
         network.getJoin().getAutoDetectionConfig().setEnabled(false);
-        config.getSerializationConfig().addDataSerializableFactory(FACTORY, id -> INCREMENT);
+        config.getSerializationConfig().addDataSerializableFactory(FACTORY, _ -> INCREMENT);
         config.getMapConfig(MAP).setBackupCount(0).setInMemoryFormat(InMemoryFormat.OBJECT).setStatisticsEnabled(false);
         Hazelcast.newHazelcastInstance(config);
         System.out.println("ready");
@@ -105,7 +105,7 @@ public class Counters {
         }
     }
 
-    public static void main(String[] args) {
+    static void main(String[] args) {
         int port = Integer.parseInt(args[1]);
         switch (args[0]) {
             case "server" -> server(port);
