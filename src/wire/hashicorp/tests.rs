@@ -71,6 +71,25 @@ fn messages_are_written_as_go_writes_them_and_read_back() {
     }
 }
 
+#[test]
+fn source_of_a_ping_is_written_with_the_fields_that_are_not_empty() {
+    let empty = PingSource::default();
+    for (source, fields) in [
+        (empty, &b""[..]),
+        (PingSource { addr: Some(&[]), ..empty }, b""),
+        (PingSource { addr: Some(&[127, 0, 0, 1]), ..empty }, b"\xaaSourceAddr\xa4\x7f\0\0\x01"),
+        (PingSource { node: "a", ..empty }, b"\xaaSourceNode\xa1a"),
+        (PingSource { port: 7946, ..empty }, b"\xaaSourcePort\xcd\x1f\x0a"),
+    ] {
+        let mut written = Vec::new();
+        RawMessage::Ping { seq: 1, node: "b", source }.write(&mut written);
+
+        let map_header = if fields.is_empty() { 0x82 } else { 0x83 };
+        let expected = [&[kind::PING, map_header], &b"\xa4Node\xa1b\xa5SeqNo\x01"[..], fields].concat();
+        assert_eq!(written, expected, "{source:?}");
+    }
+}
+
 /// Adds a field that a later release of Go's memberlist might send, at the start of the map behind the kind byte.
 fn with_unknown_field(message: &[u8]) -> Vec<u8> {
     [&[message[0], message[1] + 1], &b"\xa5Later\x92\x01\xa1x"[..], &message[2..]].concat()
