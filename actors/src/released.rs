@@ -1,6 +1,6 @@
-//! Tests that the node's internal messages are compatible with those of each release.
+//! Tests that the node's internal messages are compatible with those of the latest release.
 //!
-//! The test lists the current messages in a [`Catalog`], which it compares with the catalogs that are stored in
+//! The test lists the current messages in a [`Catalog`], which it compares with the catalog that is stored in
 //! `tests/released`.
 
 use memberlist_catalog::{Catalog, message};
@@ -31,7 +31,7 @@ impl SharedValue for Votes {
 }
 
 #[test]
-fn node_messages_are_compatible_with_each_release() {
+fn node_messages_are_compatible_with_the_latest_release() {
     let mut catalog = Catalog::default();
     message!(catalog, IsEstablished);
     message!(catalog, FindEnded);

@@ -1,6 +1,6 @@
-//! Tests that the messages which the admin routes exchange with peers stay compatible with each release.
+//! Tests that the messages which the admin routes exchange with peers stay compatible with the latest release.
 //!
-//! The test enters each message into a catalog, which is compared with the catalog stored for each release. The
+//! The test enters each message into a catalog, which is compared with the catalog stored for that release. The
 //! constants are samples of the responses that are sent as JSON.
 
 use actix_memberlist::{MessageType, PeerMessage};
@@ -32,7 +32,7 @@ const TOPICS: &str =
     r#"{"name":"prices","kind":"price/1","subscribers":1,"per_second":2,"received":3,"missed":{"slow":4}}"#;
 
 #[test]
-fn admin_messages_are_compatible_with_each_release() {
+fn admin_messages_are_compatible_with_the_latest_release() {
     let mut catalog = Catalog::default();
     message!(catalog, AskForceLeave);
     message!(catalog, AskInstances);

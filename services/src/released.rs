@@ -1,4 +1,4 @@
-//! The internal messages of the services, compared with those of each release.
+//! The internal messages and stored records of the services, compared with those of the releases.
 
 use memberlist_catalog::Catalog;
 
@@ -6,7 +6,7 @@ use crate::registry::entry::{INELIGIBLE, RETAINS, SINGLETON, STANDBY};
 use crate::{eligibility, keyed, rate_limit, registry, scheduler, topic};
 
 #[test]
-fn services_messages_are_compatible_with_each_release() {
+fn services_messages_are_compatible_with_the_releases() {
     let mut catalog = Catalog::default();
     keyed::released::add(&mut catalog);
     rate_limit::released::add(&mut catalog);

@@ -21,7 +21,8 @@ pub(crate) fn record(name: &str, facts: &Facts) -> bool {
     true
 }
 
-/// Returns the version and the fixture `name` of each release that has fixtures of the CLI.
+/// Returns the version and the fixture `name` of the latest release. While a release is being checked, its
+/// predecessor still has fixtures too.
 pub(crate) fn released(name: &str) -> Vec<(String, Facts)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/released/fixtures");
     let mut found = Vec::new();

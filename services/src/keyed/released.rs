@@ -1,6 +1,6 @@
 //! Lists the messages and constants that hosts of keyed actors share, for the compatibility tests.
 //!
-//! The tests compare this catalog with the catalog of each earlier release, to detect changes of the wire format.
+//! The tests compare this catalog with the recorded catalogs, to detect changes of the wire format.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -69,6 +69,7 @@ fn add_kept_state(catalog: &mut Catalog) {
         payment: Err(Duration::from_millis(1500)),
     };
     message!(catalog, Json<KeptState>)
+        .stored()
         .with_samples("message", &[Json(KeptState)])
         .value::<Json<Cart>>("state")
         .with_samples("state", &[Json(cart)]);
@@ -77,6 +78,7 @@ fn add_kept_state(catalog: &mut Catalog) {
 fn add_placement(catalog: &mut Catalog) {
     catalog
         .entry("placement")
+        .stored()
         .constant("format in the lease store", FORMAT)
         .constant("slot of user-42", slot_of("user-42"))
         .constant("weight of node-a for slot 7", weight(hash("node-a"), 7))

@@ -410,7 +410,7 @@ mod released {
     #[test]
     fn table_is_that_of_each_release() {
         let mut catalog = memberlist_catalog::Catalog::default();
-        catalog.entry("table of the lease store").constant("definition", super::CREATE_TABLE);
+        catalog.entry("table of the lease store").stored().constant("definition", super::CREATE_TABLE);
         catalog.assert_compatible("postgres");
     }
 }

@@ -1,4 +1,4 @@
-//! What rate limiters exchange, for the comparison with each release.
+//! What rate limiters exchange, for the comparison with the latest release.
 
 use actix_memberlist::{MessageType, PeerMessage};
 use memberlist_catalog::{Catalog, message};

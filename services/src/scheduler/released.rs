@@ -1,5 +1,5 @@
 //! Samples of the commands, responses and records that the replicas of a scheduled job exchange. A test uses them to
-//! check that these formats stay compatible with each release.
+//! check that these formats stay compatible with the releases.
 
 use actix_memberlist::{Json, MessageType, PeerMessage};
 use memberlist_catalog::{Catalog, message};
@@ -48,5 +48,5 @@ pub(crate) fn add(catalog: &mut Catalog) {
         .with_samples("result", &[Json(Reply::NotOwner)])
         .json::<Command>("command", &COMMANDS)
         .json::<Reply>("reply", &REPLIES);
-    catalog.entry("record of a scheduled job").json::<Record>("value", &RECORDS);
+    catalog.entry("record of a scheduled job").stored().json::<Record>("value", &RECORDS);
 }

@@ -1,5 +1,5 @@
 //! Checks that the entries of the session store's shared values are compatible with those of each release,
-//! because replicas of different releases share them. A `Catalog` collects the current formats and constants.
+//! because their files outlive an upgrade. A `Catalog` collects the current formats and constants.
 
 use memberlist_catalog::Catalog;
 use serde_json::json;
@@ -18,23 +18,33 @@ const RECORD: &str = r#"{"state":{"user":"ann"},"changed":1,"written":2,"expires
 #[test]
 fn session_entries_are_compatible_with_each_release() {
     let mut catalog = Catalog::default();
-    catalog.entry("session").value::<(Hash, Slot)>("key").json::<Record>("value", &[RECORD]);
-    catalog.entry("revocation").value::<Revocation>("key");
-    catalog.entry("allow list").constant("token of the key abc", token(hash("abc"))).value::<Part>("value");
+    catalog.entry("session").stored().value::<(Hash, Slot)>("key").json::<Record>("value", &[RECORD]);
+    catalog.entry("revocation").stored().value::<Revocation>("key");
+    catalog
+        .entry("allow list")
+        .stored()
+        .constant("token of the key abc", token(hash("abc")))
+        .value::<Part>("value");
 
     let string_hash = u128::from_le_bytes(hash_of(&json!("ann")));
     let number_hash = u128::from_le_bytes(hash_of(&json!(7)));
     catalog
         .entry("rule")
+        .stored()
         .constant("hash of ann", string_hash)
         .constant("hash of 7", number_hash)
         .value::<Rule>("key");
-    catalog.entry("stamp").value::<Stamp>("value");
+    catalog.entry("stamp").stored().value::<Stamp>("value");
     catalog
         .entry("rule for all sessions")
+        .stored()
         .constant("length of the field", ANY_FIELD.len())
         .constant("value", u128::from_le_bytes(ANY_VALUE));
-    catalog.entry("mark of a stamp").constant("id", AFTER_0_1_5.id).constant("time", AFTER_0_1_5.time);
+    catalog
+        .entry("mark of a stamp")
+        .stored()
+        .constant("id", AFTER_0_1_5.id)
+        .constant("time", AFTER_0_1_5.time);
 
     catalog.assert_compatible("sessions");
 }

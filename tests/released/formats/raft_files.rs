@@ -50,7 +50,7 @@ async fn write() -> Vec<u8> {
     fs::read(path).unwrap()
 }
 
-/// What a release requires of a file. The fixtures of the messages describe the records.
+/// What a release requires of a file. The fixture `raft.txt` describes the records.
 struct Layout {
     redb_version: u8,
     tables: Vec<String>,

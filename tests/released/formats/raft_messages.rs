@@ -12,16 +12,20 @@ struct Visitor(Catalog);
 
 impl TypeVisitor for Visitor {
     fn message<M: PeerMessage>(&mut self) {
-        message!(self.0, M);
+        let entry = message!(self.0, M);
+        // A voter's file has the same entries, votes and descriptions of snapshots.
+        if matches!(M::KIND, "raft.append/1" | "raft.snapshot/1") {
+            entry.stored();
+        }
     }
 
     fn record<T: Serialize + DeserializeOwned>(&mut self, name: &str) {
-        self.0.entry(name).value::<T>("value");
+        self.0.entry(name).stored().value::<T>("value");
     }
 }
 
 #[test]
-fn raft_messages_are_compatible_with_each_release() {
+fn raft_messages_are_compatible_with_the_releases() {
     let mut visitor = Visitor(Catalog::default());
     visit_types(&mut visitor);
     let Visitor(mut catalog) = visitor;
@@ -32,6 +36,7 @@ fn raft_messages_are_compatible_with_each_release() {
     });
     catalog
         .entry("lease store")
+        .stored()
         .constant("group", Rows::NAME)
         .constant("handler ID", handler)
         .value::<Rows>("state")

@@ -1,4 +1,4 @@
-//! Lists the messages that registries exchange. A test compares their formats with those of each published release.
+//! Lists the messages that registries exchange. A test compares their formats with those of the latest release.
 
 use actix_memberlist::{MessageType, PeerMessage, SharedState};
 use memberlist_catalog::{Catalog, message};

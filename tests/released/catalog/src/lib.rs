@@ -1,4 +1,5 @@
-//! Compares a crate's internal messages with those that each release has recorded.
+//! Compares a crate's internal messages with those of the latest release, and its stored records with those of
+//! every release.
 //!
 //! The message types are private, so each crate lists them in a test module named `released`. A [`Catalog`]
 //! turns the list into a text file with one section for each entry:
@@ -33,6 +34,9 @@ mod tests;
 
 const SAMPLE: &str = "sample of ";
 
+/// The file with the headings of the messages that a release exchanges only with its own predecessors.
+const RETIRED: &str = "retired.txt";
+
 /// Adds a message type to a catalog, and returns its [`Entry`]. The entry's name is the KIND by default.
 ///
 /// `PeerMessage` and `MessageType` must be in scope.
@@ -63,7 +67,12 @@ impl Catalog {
     /// Panics if the name is taken.
     pub fn entry(&mut self, name: &str) -> &mut Entry {
         assert!(self.find(name).is_none(), "{name} is listed twice");
-        self.entries.push(Entry { name: name.to_owned(), lines: Vec::new(), parts: Vec::new() });
+        self.entries.push(Entry {
+            name: name.to_owned(),
+            is_stored: false,
+            lines: Vec::new(),
+            parts: Vec::new(),
+        });
         self.entries.last_mut().expect("an entry was added")
     }
 
@@ -76,47 +85,59 @@ impl Catalog {
         assert!(kinds.is_empty(), "add these KINDs in {directory} to a module `released`: {kinds:?}");
     }
 
-    /// Panics unless the catalog is compatible with `messages/<name>.txt` of each release. If `RECORD_FIXTURES`
-    /// is set, this first writes the file of that release.
+    /// Panics unless the catalog is compatible with `messages/<name>.txt` and, for its [stored](Entry::stored)
+    /// entries, with `files/<name>.txt` of each release. If `RECORD_FIXTURES` is set, this first writes the files of
+    /// that release.
     pub fn assert_compatible(&self, name: &str) {
-        let file = format!("messages/{name}.txt");
-        let current = self.to_text();
+        for (subdirectory, is_stored) in [("messages", false), ("files", true)] {
+            let current = self.to_text(|entry| entry.is_stored == is_stored);
+            if !current.is_empty() {
+                self.assert_matches(subdirectory, name, &current);
+            }
+        }
+    }
+
+    fn assert_matches(&self, subdirectory: &str, name: &str, current: &str) {
+        let file = format!("{subdirectory}/{name}.txt");
         if let Some(directory) = directories::recording() {
-            fs::create_dir_all(directory.join("messages")).expect("failed to create the directory");
-            fs::write(directory.join(&file), &current).expect("failed to write the fixture");
+            fs::create_dir_all(directory.join(subdirectory)).expect("failed to create the directory");
+            fs::write(directory.join(&file), current).expect("failed to write the fixture");
         }
 
         // The current samples are checked too, so that the next release can record them.
         let mut report = String::new();
-        for problem in self.problems(&current) {
+        for problem in self.problems(current, "") {
             let _ = write!(report, "\ncurrent code: {problem}");
         }
         for release in directories::releases_with(&file) {
             let recorded = fs::read_to_string(release.join(&file)).expect("failed to read the fixture");
-            for problem in self.problems(&recorded) {
+            let retired = fs::read_to_string(release.join(subdirectory).join(RETIRED)).unwrap_or_default();
+            for problem in self.problems(&recorded, &retired) {
                 let _ = write!(report, "\n{}: {problem}", release.file_name().unwrap_or_default().display());
             }
         }
-        assert!(report.is_empty(), "incompatible messages; see tests/released/README.md:{report}");
+        assert!(report.is_empty(), "incompatible with {file}; see tests/released/README.md:{report}");
     }
 
     fn find(&self, name: &str) -> Option<&Entry> {
         self.entries.iter().find(|entry| entry.name == name)
     }
 
-    fn to_text(&self) -> String {
-        let mut sections: Vec<_> = self.entries.iter().map(Entry::to_text).collect();
+    fn to_text(&self, is_included: impl Fn(&&Entry) -> bool) -> String {
+        let mut sections: Vec<_> = self.entries.iter().filter(is_included).map(Entry::to_text).collect();
         sections.sort();
         sections.join("\n")
     }
 
-    fn problems(&self, recorded: &str) -> Vec<String> {
+    fn problems(&self, recorded: &str, retired: &str) -> Vec<String> {
         let mut problems = Vec::new();
         for section in recorded.split("\n\n") {
             let mut lines = section.lines();
             let heading = lines.next().unwrap_or_default();
             let Some(entry) = self.find(heading.trim_matches(['[', ']'])) else {
-                problems.push(format!("{heading} no longer exists"));
+                if !retired.lines().any(|line| line == heading) {
+                    problems.push(format!("{heading} no longer exists"));
+                }
                 continue;
             };
             let failures = lines.filter_map(|line| entry.check(line).err());
@@ -129,11 +150,18 @@ impl Catalog {
 /// One message kind, or one encoding that travels inside a message.
 pub struct Entry {
     name: String,
+    is_stored: bool,
     lines: Vec<String>,
     parts: Vec<Part>,
 }
 
 impl Entry {
+    /// Marks an encoding that also ends up in a file, a row or a Lease, so that the samples of every release count.
+    pub fn stored(&mut self) -> &mut Self {
+        self.is_stored = true;
+        self
+    }
+
     /// Adds the parts `message` and `result`. Call this through [`message!`].
     pub fn message<M, R>(&mut self, kind: &str, lane: Lane, description: &[u8]) -> &mut Self
     where

@@ -11,7 +11,7 @@ fn catalog<T: Serialize + DeserializeOwned>() -> Catalog {
 }
 
 fn problems<Old: Serialize + DeserializeOwned, New: Serialize + DeserializeOwned>() -> Vec<String> {
-    catalog::<New>().problems(&catalog::<Old>().to_text())
+    catalog::<New>().problems(&catalog::<Old>().to_text(|_| true), "")
 }
 
 #[derive(Serialize, Deserialize)]
@@ -50,8 +50,10 @@ fn only_a_last_variant_may_be_added() {
 }
 
 #[test]
-fn removed_entry_is_reported() {
-    assert_eq!(Catalog::default().problems(&catalog::<u8>().to_text()), ["[a] no longer exists"]);
+fn removed_entry_is_reported_unless_it_is_retired() {
+    let recorded = catalog::<u8>().to_text(|_| true);
+    assert_eq!(Catalog::default().problems(&recorded, "[b]"), ["[a] no longer exists"]);
+    assert_eq!(Catalog::default().problems(&recorded, "[b]\n[a]"), [""; 0]);
 }
 
 #[test]
