@@ -15,7 +15,7 @@ required_programs() {
     hosts) echo go ip nft prometheus-alertmanager promtool serf ;;
     postgres) echo initdb openssl pgbouncer ;;
     kubernetes) echo etcd kube-apiserver kubectl openssl ;;
-    released | nightly-released) echo etcd initdb kube-apiserver kubectl openssl ;;
+    released) echo etcd initdb kube-apiserver kubectl openssl ;;
     pairs | nightly-pairs) echo promtool ;;
     nightly-load) echo redis-server wrk ;;
     nightly-counts) echo c++ valgrind ;;
@@ -45,7 +45,7 @@ stage_clippy() {
     step cargo clippy --workspace --lib --bins --examples --tests --bench '*' --locked -- -D warnings
 }
 
-stage_api() { step tests/released/api; }
+stage_baseline() { step tests/released/run manual; }
 
 stage_virtual() {
     # With spare threads, the long tests start earlier, and the tests that wait for files or the CLI leave no core idle.
@@ -69,7 +69,7 @@ stage_lint() {
     step actionlint
     scripts=$(git grep -lI '^#!/usr/bin/env bash')
     # shellcheck disable=SC2086 # One argument for each script.
-    step shellcheck --severity=warning --external-sources $scripts .ci/stages.sh
+    step shellcheck --severity=warning --external-sources $scripts .ci/stages.sh tests/released/manual.sh
     step .ci/deny
     step .ci/optional-dependencies
     # `--tests` leaves out the test programs that cargo builds only on request.
@@ -115,7 +115,7 @@ stage_postgres() {
 # The test that restarts the API server runs alone, and occupies a thread while it waits for its turn.
 stage_kubernetes() { some_tests tests/support/scripts/kubernetes "${slow_tests[@]}" --include-ignored --test-threads 6 kubernetes::; }
 
-stage_released() { step tests/released/run latest; }
+stage_released() { step tests/released/run clusters; }
 
 # load_tests CARGO_TEST..: runs each module in its own process and one test at a time, because they measure the process.
 load_tests() {
@@ -130,8 +130,6 @@ stage_load() { load_tests cargo test "${optimized[@]}"; }
 stage_sockets() { some_tests cargo test --locked -p memberlist-real-time-tests real_time::sockets::; }
 
 stage_mutants() { step .ci/mutants; }
-
-stage_msrv() { step .ci/msrv; }
 
 stage_fresh() {
     # In a copy, so that Cargo.lock stays as it is.
@@ -150,7 +148,6 @@ stage_fresh() {
 
 stage_nightly-lint() {
     step cargo clippy -p actix-memberlist --features tls --locked -- -D warnings
-    step cargo clippy -p actix-memberlist --features metrics --locked -- -D warnings
     step cargo clippy -p actix-memberlist --features metrics-0_25 --locked -- -D warnings
     step cargo clippy -p actix-memberlist-services --features kubernetes --locked -- -D warnings
     step cargo clippy -p actix-memberlist-services --features actix-web --locked -- -D warnings
@@ -168,10 +165,6 @@ stage_nightly-publishing() {
     step tests/repository/packages/run alone
     step tests/repository/packages/run git
 }
-
-stage_nightly-released() { step tests/released/run older; }
-
-stage_nightly-examples() { step tests/released/run examples; }
 
 # A release build has larger clusters, and checks time limits.
 release_tests=(cargo test --release --locked -p memberlist-tests -p memberlist-lab --features memberlist-tests/full)

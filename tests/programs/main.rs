@@ -1,7 +1,8 @@
 //! The applications that tests run as processes: `helper APPLICATION [ARGUMENT]..`.
 //!
 //! They share one executable, because each would otherwise compile the same generic code and link the same libraries.
-//! `tests/released/run` also builds this program against each release, with features that exclude a later API.
+//! `tests/released/run` also builds this program against the latest release, with the feature `released`. The
+//! applications that remain may use only the API that both versions have, and the crates in `tests/released/programs.toml`.
 
 use std::error::Error;
 use std::{env, fs};
@@ -15,17 +16,12 @@ mod carts;
 mod registry;
 #[cfg(not(feature = "released"))]
 mod releases;
-#[cfg(not(feature = "before_0_1_2"))]
 mod replica;
-#[cfg(not(feature = "before_0_1_3"))]
 mod scheduled_job;
-#[cfg(not(feature = "before_0_1_3"))]
 mod shop;
-#[cfg(not(feature = "before_0_1_6"))]
 mod singleton;
 #[cfg(not(feature = "released"))]
 mod talker;
-#[cfg(not(feature = "before_0_1_4"))]
 mod worker;
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -37,17 +33,12 @@ fn main() -> Result<(), Box<dyn Error>> {
         "registry" => registry::main(),
         #[cfg(not(feature = "released"))]
         "releases" => releases::main(),
-        #[cfg(not(feature = "before_0_1_2"))]
         "replica" => replica::main(),
-        #[cfg(not(feature = "before_0_1_3"))]
         "scheduled_job" => scheduled_job::main(),
-        #[cfg(not(feature = "before_0_1_3"))]
         "shop" => shop::main(),
-        #[cfg(not(feature = "before_0_1_6"))]
         "singleton" => singleton::main(),
         #[cfg(not(feature = "released"))]
         "talker" => talker::main(),
-        #[cfg(not(feature = "before_0_1_4"))]
         "worker" => worker::main(),
         name => Err(format!("unknown application {name:?}; tests/programs/main.rs lists them").into()),
     }

@@ -1,5 +1,5 @@
-//! `registry --name NAME --bind ADDR`: a node with a registry. The node prints events as JSON lines and reads
-//! commands from standard input:
+//! `registry --name NAME --bind ADDR --config FILE`: a node with a registry. The node prints events as JSON
+//! lines and reads commands from standard input:
 //!
 //! ```text
 //! claim          claims the name `leader`
@@ -8,16 +8,13 @@
 //! key HEX        adds a key to the keyring
 //! leave          leaves the cluster and exits
 //! ```
-//!
-//! This program is also compiled against released versions, so it must use only their APIs and the crates in
-//! `tests/released/programs.toml`.
 
 use std::fmt::Debug;
 use std::io::{BufRead, Write};
 use std::time::Duration;
 
 use actix::prelude::*;
-use actix_memberlist::{Cluster, Config, Key, PeerMessage};
+use actix_memberlist::{Cluster, Key, PeerMessage};
 use actix_memberlist_services::{Registration, Services, TopicEvent};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -100,12 +97,8 @@ async fn ask(services: &Services) {
 pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let name = option("--name").ok_or("--name is missing")?;
     let bind = option("--bind").ok_or("--bind is missing")?;
-    let config = match option("--config") {
-        Some(_) => settings()?,
-        None => Config::local(),
-    };
 
-    let mut builder = Cluster::builder(&name).config(config).bind_addr(&*bind);
+    let mut builder = Cluster::builder(&name).config(settings()?).bind_addr(&*bind);
     if let Some(key) = option("--key") {
         builder = builder.key(key.parse()?);
     }

@@ -5,14 +5,16 @@
 //! scheduled_job --kubernetes URL --credentials DIR --name NAME --bind ADDR --config FILE [--join SEED]
 //! ```
 //!
-//! `--job` sets the job's name, which is `tick` by default. The replica prints one JSON line for each event, and leaves on SIGTERM.
+//! The replica prints one JSON line for each event, and leaves on SIGTERM.
 
 use std::error::Error;
 use std::time::{Duration, SystemTime};
 
 use actix::clock::sleep;
-use actix_memberlist::Cluster;
-use actix_memberlist_services::{KubernetesRegister, PostgresRegister, Run, Schedule, Services, Term};
+use actix_memberlist::{Cluster, GracefulShutdown};
+use actix_memberlist_services::{
+    FencingToken, KubernetesLeaseStore, PostgresLeaseStore, Run, Schedule, Services,
+};
 use serde_json::json;
 
 use crate::{option, settings};
@@ -21,13 +23,15 @@ use crate::{option, settings};
 /// successor catches up.
 const RUN_DURATION: Duration = Duration::from_millis(400);
 
+const JOB: &str = "tick";
+
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 fn unix_millis(time: SystemTime) -> u128 {
     time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis()
 }
 
-async fn work(run: Run, term: Term) {
+async fn work(run: Run, term: FencingToken) {
     let due = unix_millis(run.scheduled_for());
     let start = unix_millis(SystemTime::now());
     println!("{}", json!({ "event": "run_started", "due": due }));
@@ -49,15 +53,15 @@ pub async fn main() -> Result<(), Box<dyn Error>> {
         .seeds(option("--join").unwrap_or_default())
         .start()
         .await?;
+    let shutdown = GracefulShutdown::on_signal(&node)?.drain_delay(Duration::ZERO).deadline(GRACE_PERIOD);
     let services = Services::start(&node).await?;
     let fenced = match option("--kubernetes").zip(option("--credentials")) {
         Some((url, credentials)) => {
-            services.numbered(KubernetesRegister::with_server("shop", &url, credentials)?)
+            services.fenced(KubernetesLeaseStore::with_server("shop", &url, credentials)?)
         }
-        None => services.numbered(PostgresRegister::new(&std::env::var("DATABASE_URL")?)?),
+        None => services.fenced(PostgresLeaseStore::new(&std::env::var("DATABASE_URL")?)?),
     };
-    let job = option("--job").unwrap_or("tick".to_owned());
-    fenced.schedule(&job, Schedule::every(Duration::from_secs(1))).run(work)?.detach();
+    fenced.schedule(JOB, Schedule::every(Duration::from_secs(1))).start(work).await?.detach();
     println!("{}", json!({ "event": "started", "addr": node.view().local().addr }));
 
     let report_readiness = async {
@@ -66,9 +70,13 @@ pub async fn main() -> Result<(), Box<dyn Error>> {
         }
         println!("{}", json!({ "event": "ready" }));
     };
-    let (report, ()) = tokio::join!(node.shutdown_on_signal(GRACE_PERIOD, async || ()), report_readiness);
+    let server = async {
+        shutdown.stop_serving().await;
+        Ok(())
+    };
+    let (report, ()) = tokio::join!(shutdown.run(server), report_readiness);
     report?;
-    let metrics = node.metrics().schedules.remove(job.as_str()).ok_or("the job has no metrics")?;
+    let metrics = node.metrics().schedules.remove(JOB).ok_or("the job has no metrics")?;
     println!("{}", json!({ "event": "stopped", "skipped": metrics.skipped, "failures": metrics.failures }));
     Ok(())
 }

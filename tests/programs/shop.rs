@@ -4,32 +4,30 @@
 //! shop --name NAME --bind ADDR --config FILE --data-dir DIR [--join SEED] [--tcp-only true]
 //! ```
 //!
-//! The replica prints one JSON line for each event, and leaves on SIGTERM. `tests/released/run` also compiles
-//! this program against each release from 0.1.3 on.
+//! The replica prints one JSON line for each event, and leaves on SIGTERM.
 
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-use actix_memberlist::{Cluster, Key, MapOptions, SharedMap};
-#[cfg(not(feature = "before_0_1_4"))]
+use actix_memberlist::{Cluster, GracefulShutdown, Key, MapOptions, SharedMap};
 use actix_memberlist_services::rate_limit::RateLimiter;
-use actix_memberlist_services::session::{ClusterSessionStore, SessionOptions};
+use actix_memberlist_services::session::{ClusterSessionMiddleware, ClusterSessionStore, SessionOptions};
 use actix_memberlist_services::{Run, Schedule, Services};
 use actix_session::Session;
 use actix_session::storage::{SessionKey, SessionStore};
+use actix_web::App;
 use actix_web::cookie::time::Duration as Ttl;
 use actix_web::error::{ErrorInternalServerError, ErrorUnauthorized};
 use actix_web::web::{self, Data, Json, Path};
-use actix_web::{App, HttpServer};
 use serde_json::{Value, json};
 
 use crate::{option, settings};
 
 const KEY: [u8; 32] = [7; 32];
 
-/// Timeout for a flush and for the leave, long enough for a busy machine.
+/// Timeout for a flush and for the shutdown, long enough for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(50);
 
 /// Enough occurrences that a slow restart skips none.
@@ -66,9 +64,7 @@ async fn call_store(
         "load" => return Ok(json!(store.load(&parsed).await?).to_string()),
         "update" => drop(store.update(parsed, state("updated"), &Ttl::HOUR).await?),
         "shorten" => store.update_ttl(&parsed, &Ttl::MINUTE).await?,
-        #[cfg(not(feature = "before_0_1_4"))]
         "end" => return Ok(store.end_where("user", &key).await?.to_string()),
-        #[cfg(not(feature = "before_0_1_6"))]
         "end-all" => return Ok(store.end_all().await?.to_string()),
         "delete" => store.delete(&parsed).await?,
         other => return Err(format!("the store has no method {other}").into()),
@@ -88,19 +84,16 @@ async fn set_flag(flags: Data<Flags>, name: Path<String>, value: String) -> acti
 }
 
 /// Counts a request against the limit of a user. Returns whether the request is allowed.
-#[cfg(not(feature = "before_0_1_4"))]
 async fn check_limit(limiter: Data<RateLimiter>, user: Path<String>) -> String {
     limiter.check(user.as_str()).await.is_allowed.to_string()
 }
 
 /// Resets the limit of a user. Returns the error, or an empty text.
-#[cfg(not(feature = "before_0_1_5"))]
 async fn reset_limit(limiter: Data<RateLimiter>, user: Path<String>) -> String {
     limiter.reset(user.as_str()).await.err().map(|error| error.to_string()).unwrap_or_default()
 }
 
 /// Pauses or resumes the job. Returns whether the job is paused afterwards.
-#[cfg(not(feature = "before_0_1_4"))]
 async fn steer_job(services: Data<Services>, command: Path<String>) -> Result<String, Box<dyn Error>> {
     let job = match command.as_str() {
         "pause" => services.pause_job("report", None).await?,
@@ -143,42 +136,33 @@ pub async fn main() -> Result<(), Box<dyn Error>> {
         .rejoin_file(dir.join("members"))
         .start()
         .await?;
+    let shutdown = GracefulShutdown::on_signal(&node)?.drain_delay(Duration::ZERO).deadline(TIMEOUT);
     // A restarted replica may wait for a peer below, and the test needs this address to start that peer.
     println!("{}", json!({ "event": "started", "addr": node.view().local().addr }));
 
-    let options = SessionOptions::new();
-    #[cfg(not(feature = "before_0_1_4"))]
-    let options = options.persist(&dir);
-    let sessions = ClusterSessionStore::open_with(&node, options).await?;
+    let sessions = ClusterSessionStore::open_with(&node, SessionOptions::new().persist(&dir)).await?;
     let options = MapOptions::new().ttl(Duration::from_secs(24 * 3600)).persist(dir.join("flags"));
     let flags: Flags = node.shared_map_with("flags", options).await?;
     node.add_readiness_check(&sessions);
     node.add_readiness_check(&flags);
     let services = Services::start(&node).await?;
     let job = services.schedule("report", Schedule::every(Duration::from_secs(1))).catch_up(CATCH_UP);
-    job.persist(dir.join("report")).await?.run(report)?.detach();
+    job.progress_file(dir.join("report")).start(report).await?.detach();
     // The period is so long that no allowance returns during a test.
-    #[cfg(not(feature = "before_0_1_4"))]
     let limiter = services.rate_limiter("api", 6, Duration::from_secs(24 * 3600)).timeout(TIMEOUT).start()?;
 
     let cluster = Data::new(node.clone());
     let flags = Data::new(flags);
-    let server = HttpServer::new(move || {
-        #[cfg(feature = "before_0_1_4")]
-        let middleware = sessions.middleware().cookie_secure(false).build();
-        #[cfg(not(feature = "before_0_1_4"))]
-        let middleware = actix_memberlist_services::session::ClusterSessionMiddleware::new(&sessions)
-            .configure(|builder| builder.cookie_secure(false));
-        let app = App::new();
-        #[cfg(not(feature = "before_0_1_4"))]
-        let app = app
+    let server = shutdown.actix_server(move || {
+        let middleware =
+            ClusterSessionMiddleware::new(&sessions).configure(|builder| builder.cookie_secure(false));
+        App::new()
+            .wrap(middleware)
             .app_data(Data::new(limiter.clone()))
             .app_data(Data::new(services.clone()))
             .route("/limit/{user}", web::post().to(check_limit))
-            .route("/job/{command}", web::post().to(steer_job));
-        #[cfg(not(feature = "before_0_1_5"))]
-        let app = app.route("/limit/{user}/reset", web::post().to(reset_limit));
-        app.wrap(middleware)
+            .route("/job/{command}", web::post().to(steer_job))
+            .route("/limit/{user}/reset", web::post().to(reset_limit))
             .app_data(cluster.clone())
             .app_data(flags.clone())
             .app_data(Data::new(sessions.clone()))
@@ -189,12 +173,9 @@ pub async fn main() -> Result<(), Box<dyn Error>> {
             .route("/flags/{name}", web::put().to(set_flag))
             .route("/status", web::get().to(status))
     });
-    let server = server.workers(1).disable_signals().bind("127.0.0.1:0")?;
+    let server = server.workers(1).bind("127.0.0.1:0")?;
     println!("{}", json!({ "event": "serving", "addr": server.addrs()[0] }));
-    tokio::select! {
-        served = server.run() => served?,
-        left = node.shutdown_on_signal(TIMEOUT, async || ()) => drop(left?),
-    }
+    shutdown.serve_actix_servers([server.run()]).await?;
     println!("{}", json!({ "event": "stopped" }));
     Ok(())
 }

@@ -10,7 +10,7 @@ use std::error::Error;
 use std::time::{Duration, SystemTime};
 
 use actix::Message;
-use actix_memberlist::{BeforeLeave, Cluster, GracefulShutdown, PeerMessage, handler_fn};
+use actix_memberlist::{Cluster, GracefulShutdown, PeerMessage, handler_fn};
 use actix_memberlist_services::Services;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -59,10 +59,6 @@ pub async fn main() -> Result<(), Box<dyn Error>> {
     let shutdown = GracefulShutdown::on_signal(&node)?.drain_delay(Duration::from_millis(500));
     let services = Services::start(&node).await?;
 
-    // Up to 0.1.6, `ended` does not report the leave, with which the turn ends.
-    if cfg!(feature = "released") {
-        node.before_leave(handler_fn(async |_: BeforeLeave| report("ends")));
-    }
     println!("{}", json!({ "event": "started", "addr": node.view().local().addr }));
 
     let server = async {

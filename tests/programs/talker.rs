@@ -16,8 +16,9 @@ use std::time::Duration;
 
 use actix::{Actor, Context, Handler, Message};
 use actix_memberlist::network::{Binding, Host, Network, SystemNetwork};
+use actix_memberlist::peer_messages::{FromPeer, Lane};
 use actix_memberlist::{
-    AskError, Cluster, Config, FromPeer, Lane, MemberEvent, NotSent, Peer, PeerMessage, Replay, SendError,
+    AskError, Cluster, Config, MemberEvent, NotSent, Peer, PeerMessage, Replay, SendError,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -231,7 +232,7 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
     // The suspicion timeout allows for both processes waiting for a CPU.
     let config = Config { suspicion_mult: 5, ..Config::local() };
     let builder = Cluster::builder(name.as_str()).config(config).network(ReportingNetwork);
-    let node = builder.bind("127.0.0.1:0".parse()?).advertise(advertised.parse()?).start().await?;
+    let node = builder.bind_addr("127.0.0.1:0").advertise_addr(advertised.as_str()).start().await?;
     serve(&node)?;
     say(&json!({"event": "started", "id": node.view().local().id.to_string()}));
 

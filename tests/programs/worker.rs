@@ -26,9 +26,9 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use actix::Message;
+use actix_memberlist::peer_messages::Upload;
 use actix_memberlist::{
-    AskError, Cause, Cluster, GracefulShutdown, NotSent, PeerMessage, Upload, concurrent_handler_fn,
-    handler_fn,
+    AskError, Cause, Cluster, GracefulShutdown, NotSent, PeerMessage, concurrent_handler_fn, handler_fn,
 };
 use actix_memberlist_services::Services;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -96,7 +96,6 @@ async fn ask(services: &Services, work: &Work) -> Result<String, AskError> {
 fn report(result: Result<String, AskError>) {
     let outcome = match &result {
         Ok(_) => "answered".to_owned(),
-        // The text of this error differs between versions.
         Err(AskError::NotSent(NotSent::Never(Cause::Busy))) => "busy".to_owned(),
         Err(error) => error.to_string(),
     };
@@ -127,7 +126,6 @@ async fn upload(node: Cluster, quiet_for: Duration) {
     );
 }
 
-#[cfg(not(feature = "before_0_1_6"))]
 async fn expose(node: Cluster) {
     let name = node.view().local().name().to_owned();
     let worker = handler_fn(async move |_: Work| name.clone());
@@ -136,7 +134,6 @@ async fn expose(node: Cluster) {
     std::future::pending().await
 }
 
-#[cfg(not(feature = "before_0_1_6"))]
 async fn ask_address(node: Cluster, address: String) {
     let address = serde_json::from_value(json!(address)).expect("any string is an address");
     report(node.resolve(&address).ask(&Work::Held, REQUEST_TIMEOUT).await);
@@ -214,9 +211,7 @@ async fn run_commands(node: Cluster, services: Services, release: Arc<Notify>) {
                     Duration::from_millis(millis.parse().expect("the duration should be a number"));
                 actix::spawn(upload(node.clone(), quiet_for));
             }
-            #[cfg(not(feature = "before_0_1_6"))]
             ["expose"] => drop(actix::spawn(expose(node.clone()))),
-            #[cfg(not(feature = "before_0_1_6"))]
             ["resolve", address] => drop(actix::spawn(ask_address(node.clone(), address.to_owned()))),
             ["hold"] => drop(actix::spawn(ask_once(services.clone(), Work::Held))),
             ["release"] => release.notify_one(),

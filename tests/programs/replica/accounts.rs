@@ -3,12 +3,17 @@
 use std::time::Duration;
 
 use actix::prelude::*;
-use actix_memberlist::{Lane, PeerMessage};
-use actix_memberlist_services::{Key, Keyed, KeyedBuilder, KeyedError, NotHandled, Numbered, Services, Term};
+use actix_memberlist::PeerMessage;
+use actix_memberlist::peer_messages::Lane;
+use actix_memberlist_services::{
+    ActorKey, Fenced, FencingToken, Keyed, KeyedBuilder, KeyedError, NotHandled, Services,
+};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use tokio::time::sleep;
 
+use super::load::Stop;
 use super::{Result, TIMEOUT, option};
 
 /// A handler delay that makes requests pile up at a host, which then returns some results in separate
@@ -26,8 +31,8 @@ struct Deposit {
 #[rtype(result = "()")]
 struct Balance(u64);
 
-// cargo-semver-checks cannot inspect a procedural macro, so these assertions check the derived code. The
-// mixed-version tests check the KIND, because a node rejects a message with an unknown KIND.
+// These assertions check the derived code of both versions. The mixed-version tests check the KIND,
+// because a node rejects a message with an unknown KIND.
 const _: () = assert!(matches!(Deposit::LANE, Lane::Bulk) && matches!(Balance::LANE, Lane::Ordered));
 
 #[derive(Serialize, Deserialize)]
@@ -40,11 +45,11 @@ pub struct Receipt {
 struct Account {
     balance: u64,
     host: String,
-    term: Option<Term>,
+    term: Option<FencingToken>,
 }
 
 impl Account {
-    fn open(key: &Key, host: &str, term: Option<Term>) -> Result<Self> {
+    fn open(key: &ActorKey, host: &str, term: Option<FencingToken>) -> Result<Self> {
         if key.starts_with("broken") {
             return Err(host.into());
         }
@@ -70,41 +75,26 @@ impl Handler<Deposit> for Account {
     }
 }
 
-/// Saves the balances as JSON, in the best way that the version offers.
-#[cfg(not(feature = "before_0_1_4"))]
+/// Keeps the balances as JSON, with backups.
 fn with_json_state(accounts: KeyedBuilder<Account>) -> KeyedBuilder<Account> {
-    let accounts = accounts
+    accounts
         .keep_state_with(|account| Balance(account.balance), |account, saved| account.balance = saved.0)
-        .state_kind(Balance::KIND);
-    #[cfg(not(feature = "before_0_1_5"))]
-    let accounts = accounts.keep_for(Duration::from_secs(3600));
-    accounts
+        .state_kind(Balance::KIND)
+        .keep_for(Duration::from_hours(1))
 }
 
-#[cfg(all(feature = "before_0_1_4", not(feature = "before_0_1_3")))]
-fn with_json_state(accounts: KeyedBuilder<Account>) -> KeyedBuilder<Account> {
-    use actix_memberlist::Json;
-    accounts
-        .hand_over(|account| Json(Balance(account.balance)), |account, Json(saved)| account.balance = saved.0)
-}
-
-#[cfg(feature = "before_0_1_3")]
-fn with_json_state(_: KeyedBuilder<Account>) -> KeyedBuilder<Account> {
-    panic!("this version has no `Json`")
-}
-
+#[derive(Clone)]
 pub struct Accounts(Keyed);
 
 impl Accounts {
-    pub fn host(services: &Services, numbered: Option<&Numbered>, host: String) -> Result<Self> {
-        let builder = match numbered {
-            Some(numbered) => {
-                numbered.keyed("account", async move |key, term| Account::open(&key, &host, Some(term)))
+    pub fn host(services: &Services, fenced: Option<&Fenced>, host: String) -> Result<Self> {
+        let builder = match fenced {
+            Some(fenced) => {
+                fenced.keyed("account", async move |key, term| Account::open(&key, &host, Some(term)))
             }
             None => services.keyed("account", async move |key| Account::open(&key, &host, None)),
         };
-        let idle_seconds = option("--idle").map_or(Ok(3600), |seconds| seconds.parse())?;
-        let builder = builder.handles::<Deposit>().idle(Duration::from_secs(idle_seconds));
+        let builder = builder.handles::<Deposit>().idle(Duration::from_hours(1));
         let builder = match option("--state") {
             Some(_) => with_json_state(builder),
             None => builder
@@ -113,22 +103,23 @@ impl Accounts {
         Ok(Self(builder.start()?))
     }
 
-    async fn ask_all(
-        &self,
-        prefix: &str,
-        count: usize,
-        amount: u64,
-    ) -> Vec<std::result::Result<Receipt, KeyedError>> {
-        let ask = |number| self.0.at(&format!("{prefix}-{number}")).ask(&Deposit { amount }, TIMEOUT);
+    async fn ask_all(&self, prefix: &str, count: usize) -> Vec<std::result::Result<Receipt, KeyedError>> {
+        let ask = |number| self.0.at(&format!("{prefix}-{number}")).ask(&Deposit { amount: 1 }, TIMEOUT);
         join_all((0..count).map(ask)).await
     }
 
     pub async fn deposit(&self, accounts: usize) -> Result<Vec<Receipt>> {
-        self.ask_all("account", accounts, 1).await.into_iter().map(|receipt| Ok(receipt?)).collect()
+        self.ask_all("account", accounts).await.into_iter().map(|receipt| Ok(receipt?)).collect()
     }
 
-    pub async fn balances(&self, accounts: usize) -> Result<Vec<u64>> {
-        self.ask_all("account", accounts, 0).await.into_iter().map(|receipt| Ok(receipt?.balance)).collect()
+    /// Deposits into all accounts repeatedly. Returns the number of rounds.
+    pub async fn deposit_until(self, accounts: usize, stop: Stop) -> Result<Value> {
+        let mut rounds = 0;
+        while !stop.get() {
+            self.deposit(accounts).await?;
+            rounds += 1;
+        }
+        Ok(json!(rounds))
     }
 
     /// Asks accounts that fail to start. Returns each error message, which is the name of the account's host.
@@ -138,11 +129,7 @@ impl Accounts {
             Err(other) => Err(other.into()),
             Ok(_) => Err("a broken account has started".into()),
         };
-        self.ask_all("broken", accounts, 1).await.into_iter().map(host).collect()
-    }
-
-    pub fn keys(&self) -> usize {
-        self.0.stats().map_or(0, |stats| stats.keys)
+        self.ask_all("broken", accounts).await.into_iter().map(host).collect()
     }
 
     pub fn open_slots(&self) -> usize {

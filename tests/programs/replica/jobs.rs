@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use actix_memberlist_services::{Numbered, Services};
+use actix_memberlist_services::{Fenced, Services};
 use serde_json::{Value, json};
 
 #[derive(Default)]
@@ -22,15 +22,15 @@ impl Drop for Running<'_> {
 
 impl Jobs {
     /// Competes for the job until the node stops.
-    pub async fn run(&self, services: &Services, numbered: Option<&Numbered>) {
+    pub async fn run(&self, services: &Services, fenced: Option<&Fenced>) {
         let job = async |term| {
             let _running = Running(self);
             self.is_running.set(true);
             self.term.set(term);
             std::future::pending::<()>().await;
         };
-        let ended = match numbered {
-            Some(numbered) => numbered.while_claimed("job", async |term| job(Some(term.into())).await).await,
+        let ended = match fenced {
+            Some(fenced) => fenced.while_claimed("job", async |term| job(Some(term.into())).await).await,
             None => services.while_claimed("job", async || job(None).await).await,
         };
         if let Err(error) = ended {

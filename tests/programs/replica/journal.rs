@@ -5,9 +5,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use actix_memberlist::Cluster;
-use actix_memberlist_raft::{Raft, RaftRegister, StateMachine, Status, Voter};
+use actix_memberlist_raft::{Raft, RaftLeaseStore, StateMachine, Status, Voter};
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
+use super::load::Stop;
 use super::{Result, TIMEOUT};
 
 /// The log size in bytes. The log holds about 15 entries, so the files soon contain both a snapshot and a
@@ -40,7 +42,7 @@ impl StateMachine for Journal {
 }
 
 pub struct Groups {
-    pub register: RaftRegister,
+    pub register: RaftLeaseStore,
     journal: Raft<Journal>,
     _voters: [Voter; 2],
 }
@@ -48,7 +50,7 @@ pub struct Groups {
 impl Groups {
     /// Starts a voter in each group. `voters` is a comma-separated list of node names.
     pub async fn start(node: &Cluster, voters: &str, dir: &Path) -> Result<Self> {
-        let register = RaftRegister::new(node, voters.split(','));
+        let register = RaftLeaseStore::new(node, voters.split(','));
         let journal = Raft::<Journal>::new(node, voters.split(','));
         let _voters = [
             register.voter(dir.join("register")).heartbeat(HEARTBEAT).log_size(LOG_SIZE).start().await?,
@@ -64,6 +66,24 @@ impl Groups {
             length = self.journal.write(&number, TIMEOUT).await?;
         }
         Ok(length)
+    }
+
+    /// Appends consecutive numbers. Returns the next number, and the numbers whose outcome is unknown.
+    pub fn append_until(&self, from: u64, stop: Stop) -> impl Future<Output = Result<Value>> + use<> {
+        let journal = self.journal.clone();
+        async move {
+            let mut next = from;
+            let mut unknown = Vec::new();
+            while !stop.get() {
+                match journal.write(&next, TIMEOUT).await {
+                    Ok(_) => {}
+                    Err(error) if error.is_outcome_unknown() => unknown.push(next),
+                    Err(error) => return Err(error.into()),
+                }
+                next += 1;
+            }
+            Ok(json!({ "next": next, "unknown": unknown }))
+        }
     }
 
     pub async fn read(&self) -> Result<Vec<u64>> {

@@ -1,13 +1,11 @@
 //! One replica of an application that uses shared values, keyed actors, jobs and Raft.
 //!
 //! ```text
-//! replica --name NAME --bind ADDR --config FILE [--join SEED] [--state json] [--idle SECONDS]
+//! replica --name NAME --bind ADDR --config FILE [--join SEED] [--state json]
 //!     [--voters NAME,NAME,.. --raft-dir DIR]
 //! ```
 //!
-//! The replica reads one JSON command per line, and prints one JSON reply for each. `tests/released/run` also
-//! compiles this program against each release from 0.1.2 on. Code that uses a later API must be excluded
-//! under a feature such as `before_0_1_3`.
+//! The replica reads one JSON command per line, and prints one JSON reply for each.
 
 use std::error::Error;
 use std::io::BufRead;
@@ -23,6 +21,7 @@ use tokio::sync::mpsc;
 mod accounts;
 mod jobs;
 mod journal;
+mod load;
 mod sessions;
 mod shared_values;
 mod warnings;
@@ -30,6 +29,7 @@ mod warnings;
 use accounts::Accounts;
 use jobs::Jobs;
 use journal::Groups;
+use load::Load;
 use sessions::Sessions;
 use shared_values::SharedValues;
 
@@ -60,12 +60,10 @@ enum Command {
     Deposit {
         accounts: usize,
     },
-    /// Reads each account without changing it.
-    Balances {
+    /// Repeats `Deposit` until `StopLoad`.
+    StartDeposits {
         accounts: usize,
     },
-    /// Returns the number of accounts on this node.
-    Keys,
     /// Asks for accounts whose actors fail to start.
     AskBroken {
         accounts: usize,
@@ -79,6 +77,12 @@ enum Command {
         from: u64,
         to: u64,
     },
+    /// Appends the numbers that begin with `from`, until `StopLoad`.
+    StartAppends {
+        from: u64,
+    },
+    /// Returns what the deposits or the appends have written.
+    StopLoad,
     ReadJournal,
     /// Returns the status of both Raft groups: first the journal, then the register.
     RaftStatus,
@@ -94,6 +98,7 @@ struct Replica {
     sessions: Sessions,
     accounts: Accounts,
     jobs: Jobs,
+    load: Load,
     groups: Option<Groups>,
 }
 
@@ -108,12 +113,18 @@ impl Replica {
             Command::ReadShared => self.shared.read(),
             Command::Sessions { action } => self.sessions.execute(&self.node, action).await?,
             Command::Deposit { accounts } => json!(self.accounts.deposit(accounts).await?),
-            Command::Balances { accounts } => json!(self.accounts.balances(accounts).await?),
-            Command::Keys => json!(self.accounts.keys()),
+            Command::StartDeposits { accounts } => {
+                json!(self.load.start(|stop| self.accounts.clone().deposit_until(accounts, stop)))
+            }
             Command::AskBroken { accounts } => json!(self.accounts.ask_broken(accounts).await?),
             Command::OpenSlots => json!(self.accounts.open_slots()),
             Command::Job => self.jobs.state(),
             Command::Append { from, to } => json!(self.groups()?.append(from..to).await?),
+            Command::StartAppends { from } => {
+                let groups = self.groups()?;
+                json!(self.load.start(|stop| groups.append_until(from, stop)))
+            }
+            Command::StopLoad => self.load.stop().await?,
             Command::ReadJournal => json!(self.groups()?.read().await?),
             Command::RaftStatus => json!(self.groups()?.status().await),
             Command::Dropped => self
@@ -161,12 +172,13 @@ pub async fn main() -> Result<()> {
     // With voters, the keyed actors and the job use fenced placement: the Raft register decides where they
     // run.
     let services = Services::start(&node).await?;
-    let numbered = groups.as_ref().map(|groups| services.numbered(groups.register.clone()).lease(LEASE));
+    let fenced = groups.as_ref().map(|groups| services.fenced(groups.register.clone()).lease(LEASE));
     let replica = Replica {
         shared: SharedValues::open(&node).await?,
         sessions: Sessions::default(),
-        accounts: Accounts::host(&services, numbered.as_ref(), name)?,
+        accounts: Accounts::host(&services, fenced.as_ref(), name)?,
         jobs: Jobs::default(),
+        load: Load::default(),
         groups,
         node,
     };
@@ -189,7 +201,7 @@ pub async fn main() -> Result<()> {
     };
     // The job ends with an error when the node leaves, which must not cut off the reply to `Leave`.
     let job = async {
-        replica.jobs.run(&services, numbered.as_ref()).await;
+        replica.jobs.run(&services, fenced.as_ref()).await;
         std::future::pending().await
     };
     tokio::select! {

@@ -2,8 +2,9 @@
 
 use std::cell::OnceCell;
 use std::ops::Range;
+use std::time::Duration;
 
-use actix_memberlist::{Cluster, SharedMap};
+use actix_memberlist::{Cluster, MapOptions, SharedMap};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -19,10 +20,8 @@ pub enum Action {
     Remove(Range<u32>),
     /// Returns the sorted keys of the entries that have the expected value.
     Read,
-    #[cfg(not(feature = "before_0_1_3"))]
     OpenWithTtl,
     /// Returns whether the flush was complete, and the names of the holders that confirmed it.
-    #[cfg(not(feature = "before_0_1_3"))]
     Flush,
 }
 
@@ -40,7 +39,7 @@ impl Sessions {
         let keep = |map| self.0.set(map).map_err(|_| "the map is already open");
         let is_opening = map().is_err();
         match action {
-            Action::Open => keep(node.shared_map(NAME).await?)?,
+            Action::Open => keep(node.shared_map_with(NAME, MapOptions::new()).await?)?,
             Action::Insert(keys) => {
                 for key in keys {
                     map()?.insert(key, value(key))?;
@@ -57,12 +56,10 @@ impl Sessions {
                 keys.sort_unstable();
                 return Ok(json!(keys));
             }
-            #[cfg(not(feature = "before_0_1_3"))]
             Action::OpenWithTtl => {
-                let options = actix_memberlist::MapOptions::new().ttl(std::time::Duration::from_secs(3600));
+                let options = MapOptions::new().ttl(Duration::from_hours(1));
                 keep(node.shared_map_with(NAME, options).await?)?;
             }
-            #[cfg(not(feature = "before_0_1_3"))]
             Action::Flush => {
                 let report = map()?.flush(super::TIMEOUT).await;
                 let confirmed: Vec<_> = report.confirmed.iter().map(|holder| holder.name()).collect();
@@ -72,7 +69,6 @@ impl Sessions {
 
         // On a busy machine, opening a map can reach its time limit before the entries have arrived.
         if is_opening {
-            #[cfg(not(feature = "before_0_1_3"))]
             map()?.synced().await?;
         }
         Ok(Value::Null)

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use actix_memberlist::{Cluster, SharedCell, SharedCounter, SharedMap, SharedSet};
+use actix_memberlist::{Cluster, MapOptions, SharedCell, SharedCounter, SharedMap, SharedSet};
 use serde_json::{Value, json};
 
 use super::Result;
@@ -17,10 +17,10 @@ pub struct SharedValues {
 impl SharedValues {
     pub async fn open(node: &Cluster) -> Result<Self> {
         Ok(Self {
-            map: node.shared_map("map").await?,
-            set: node.shared_set("set").await?,
-            cell: node.shared_cell("cell").await?,
-            counter: node.shared_counter("counter").await?,
+            map: node.shared_map_with("map", MapOptions::new()).await?,
+            set: node.shared_set_with("set", MapOptions::new()).await?,
+            cell: node.shared_cell_with("cell", MapOptions::new()).await?,
+            counter: node.shared_counter_with("counter", MapOptions::new()).await?,
         })
     }
 

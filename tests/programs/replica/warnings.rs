@@ -1,4 +1,4 @@
-//! Collects logged warnings, because release 0.1.2 reports a failed handoff only in the log.
+//! Collects logged warnings, which the replica returns when it leaves.
 
 use std::io::{self, Write};
 use std::sync::Mutex;

@@ -1,4 +1,4 @@
-//! The addresses of actors, between a release and the current code.
+//! The addresses of actors, between the release and the current code.
 
 use memberlist_tests::agents::{NEWS, name};
 use memberlist_tests::programs::helper;
@@ -6,10 +6,10 @@ use memberlist_tests::programs::helper;
 use super::released;
 use super::workers::{CALLER, WORKER, start};
 
-since_0_1_6!(each_version_resolves_the_addresses_of_the_other,);
-
-fn each_version_resolves_the_addresses_of_the_other(release: &str) {
-    let mut agents = start(&helper("worker"), &released("worker", release));
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn each_version_resolves_the_addresses_of_the_other() {
+    let mut agents = start(&helper("worker"), &released("worker"));
     for (owner, caller) in [(WORKER, CALLER), (CALLER, WORKER)] {
         let from = agents.now();
         agents.tell(owner, "expose");

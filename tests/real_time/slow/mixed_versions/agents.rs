@@ -1,4 +1,4 @@
-//! Agents of releases and of the current code form one cluster, exchange broadcasts, and detect leaves
+//! Agents of the release and of the current code form one cluster, exchange broadcasts, and detect leaves
 //! and crashes. The agents rejoin from their rejoin files, including after an upgrade.
 
 use std::collections::BTreeSet;
@@ -6,25 +6,23 @@ use std::path::PathBuf;
 
 use memberlist_tests::agents::{Agents, CRASH, DETECTING, NEWS, about, name, others};
 use memberlist_tests::directory::Directory;
-use memberlist_tests::programs::{self, Executable};
+use memberlist_tests::programs;
 use nix::sys::signal::Signal;
 
 use super::{file, released, wait_for_rejoin_file};
 
 const KEY: &str = "000102030405060708090a0b0c0d0e0f";
 
-/// The agents that start with a released version.
+/// The agents that start with the release.
 const RELEASED: [usize; 4] = [0, 1, 2, 3];
 
 /// The agents that run the current code.
 const CURRENT: [usize; 2] = [4, 5];
 
-/// A cluster of several versions. All rejoin files are in one directory.
+/// A cluster of both versions. All rejoin files are in one directory.
 struct Mixed {
     agents: Agents,
-    /// The released binaries, indexed by agent number.
-    released: [Executable; 4],
-    /// The agents that still run a released binary.
+    /// The agents that still run the release.
     old: BTreeSet<usize>,
     dir: Directory,
 }
@@ -36,11 +34,10 @@ impl Mixed {
 
     /// Starts an agent that joins through `seed`, or through its rejoin file if `seed` is `None`.
     fn start(&mut self, number: usize, seed: Option<usize>) {
-        let program =
-            if self.old.contains(&number) { &self.released[number] } else { &programs::agent().into() };
+        let program = if self.old.contains(&number) { released("agent") } else { programs::agent().into() };
         let file = self.rejoin_file(number);
         let options = ["--key", KEY, "--rejoin-file", file.to_str().unwrap()];
-        self.agents.start(number, program, seed, &[&options[..], &DETECTING].concat());
+        self.agents.start(number, &program, seed, &[&options[..], &DETECTING].concat());
     }
 
     /// Waits until all peers report that a newly started agent has joined.
@@ -82,22 +79,10 @@ fn all_agents() -> impl Iterator<Item = usize> {
 
 #[test]
 #[ignore = "requires the released programs, which tests/released/run builds"]
-fn agents_of_four_releases_stay_one_cluster_through_upgrades() {
-    upgrade(["0.1.0", "0.1.1", "0.1.2", "0.1.3"]);
-}
-
-fn released_and_current_agents_stay_one_cluster_through_upgrades(release: &'static str) {
-    upgrade([release; 4]);
-}
-
-since_0_1_4!(released_and_current_agents_stay_one_cluster_through_upgrades,);
-
-/// Agent `RELEASED[i]` starts with `versions[i]`.
-fn upgrade(versions: [&str; 4]) {
-    let released = versions.map(|version| released("agent", version));
+fn released_and_current_agents_stay_one_cluster_through_upgrades() {
     let agents = Agents::default();
     let dir = Directory::new();
-    let mut mixed = Mixed { agents, released, old: RELEASED.into(), dir };
+    let mut mixed = Mixed { agents, old: RELEASED.into(), dir };
 
     // Current agents join through released agents, and vice versa.
     for (number, seed) in [(0, None), (4, Some(0)), (1, Some(4)), (2, Some(4)), (3, Some(4)), (5, Some(3))] {

@@ -1,11 +1,13 @@
-//! Backups of kept states in a cluster of a release and the current code.
+//! Backups of kept states in a cluster of the release and the current code.
 
 use super::keyed_actors::Bank;
 use super::replicas::{Replicas, Version};
 
 /// The only backup of a crashed replica's states is on the other version.
-fn each_version_recovers_states_from_the_backups_of_the_other(release: &'static str) {
-    let mut bank = Bank::start(Replicas::new(release).with_json_state());
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn each_version_recovers_states_from_the_backups_of_the_other() {
+    let mut bank = Bank::start(Replicas::default().with_json_state());
     bank.replace(0, Version::Current);
     bank.replicas.leave(2);
     bank.check();
@@ -16,5 +18,3 @@ fn each_version_recovers_states_from_the_backups_of_the_other(release: &'static 
         bank.check();
     }
 }
-
-since_0_1_4!(each_version_recovers_states_from_the_backups_of_the_other,);

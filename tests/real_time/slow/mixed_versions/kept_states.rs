@@ -1,9 +1,9 @@
-//! Kept states in a cluster of a release and the current code. Version 0.1.3 hands its states off as JSON instead.
+//! Kept states in a cluster of the release and the current code.
 
 use super::keyed_actors::Bank;
 use super::replicas::{REPLICAS, Replicas, Version};
 
-/// Upgrades all replicas, survives a crash, and rolls back.
+/// Upgrades all replicas, survives a crash, and rolls back. Deposits continue during each replacement.
 fn upgrade_and_roll_back(replicas: Replicas, has_voters: bool) {
     let mut bank = Bank::start(replicas.with_json_state());
     for version in [Version::Current, Version::Released] {
@@ -21,12 +21,14 @@ fn upgrade_and_roll_back(replicas: Replicas, has_voters: bool) {
     }
 }
 
-fn states_survive_an_upgrade_and_its_rollback(release: &'static str) {
-    upgrade_and_roll_back(Replicas::new(release), false);
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn states_survive_an_upgrade_and_its_rollback() {
+    upgrade_and_roll_back(Replicas::default(), false);
 }
 
-fn fenced_states_survive_an_upgrade_and_its_rollback(release: &'static str) {
-    upgrade_and_roll_back(Replicas::with_voters(release), true);
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn fenced_states_survive_an_upgrade_and_its_rollback() {
+    upgrade_and_roll_back(Replicas::with_voters(), true);
 }
-
-since_0_1_3!(states_survive_an_upgrade_and_its_rollback, fenced_states_survive_an_upgrade_and_its_rollback,);

@@ -1,4 +1,4 @@
-//! Keyed actors and jobs in a cluster of a release and the current code.
+//! Keyed actors and jobs in a cluster of the release and the current code.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -37,9 +37,19 @@ impl Bank {
     }
 
     pub fn replace(&mut self, number: usize, version: Version) {
-        self.replicas.leave(number);
-        self.check();
-        self.replicas.start(number, version);
+        self.deposit_during(number, |replicas| drop(replicas.leave(number)));
+        self.deposit_during(number, |replicas| replicas.start(number, version));
+    }
+
+    /// Keeps depositing into every account until the slots have moved after a change of the replica `number`.
+    fn deposit_during(&mut self, number: usize, change: impl FnOnce(&mut Replicas)) {
+        let load = json!({ "command": "start_deposits", "accounts": ACCOUNTS });
+        let rounds = self.replicas.under_load(number, load, |replicas| {
+            change(replicas);
+            replicas.wait_for_slots();
+        });
+        assert_ne!(rounds, 0);
+        self.balance += rounds.as_u64().unwrap();
         self.check();
     }
 
@@ -90,8 +100,10 @@ impl Bank {
     }
 }
 
-fn keyed_actors_and_a_job_survive_a_rolling_upgrade_and_a_rollback(release: &'static str) {
-    let mut bank = Bank::start(Replicas::new(release));
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn keyed_actors_and_a_job_survive_a_rolling_upgrade_and_a_rollback() {
+    let mut bank = Bank::start(Replicas::default());
     for version in [Version::Current, Version::Released] {
         for number in REPLICAS {
             bank.replace(number, version);
@@ -99,8 +111,10 @@ fn keyed_actors_and_a_job_survive_a_rolling_upgrade_and_a_rollback(release: &'st
     }
 }
 
-fn numbered_actors_and_a_job_survive_a_rolling_upgrade_of_their_raft_voters(release: &'static str) {
-    let mut bank = Bank::start(Replicas::with_voters(release));
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn fenced_actors_and_a_job_survive_a_rolling_upgrade_of_their_raft_voters() {
+    let mut bank = Bank::start(Replicas::with_voters());
     let first_terms = bank.account_terms.clone();
     let first_job_term = bank.job_term;
     assert!(first_job_term.is_some() && first_terms.iter().all(Option::is_some));
@@ -113,8 +127,10 @@ fn numbered_actors_and_a_job_survive_a_rolling_upgrade_of_their_raft_voters(rele
     assert!(bank.job_term > first_job_term);
 }
 
-fn fencing_tokens_keep_growing_after_the_register_files_of_the_release_are_reopened(release: &'static str) {
-    let mut bank = Bank::start(Replicas::with_voters(release));
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn fencing_tokens_keep_growing_after_the_register_files_of_the_release_are_reopened() {
+    let mut bank = Bank::start(Replicas::with_voters());
     // Moving actors raises the lease store's version above the value that a new, empty lease store would
     // reach.
     bank.replace(0, Version::Released);
@@ -132,9 +148,3 @@ fn fencing_tokens_keep_growing_after_the_register_files_of_the_release_are_reope
     assert!(bank.account_terms.iter().zip(last_terms).all(|(term, last)| *term > last));
     assert!(bank.job_term > last_job_term);
 }
-
-since_0_1_2!(
-    keyed_actors_and_a_job_survive_a_rolling_upgrade_and_a_rollback,
-    numbered_actors_and_a_job_survive_a_rolling_upgrade_of_their_raft_voters,
-    fencing_tokens_keep_growing_after_the_register_files_of_the_release_are_reopened,
-);

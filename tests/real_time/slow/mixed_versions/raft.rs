@@ -1,7 +1,8 @@
-//! Raft replication between voters of a release and of the current code, and each version's use of the
+//! Raft replication between voters of the release and of the current code, and each version's use of the
 //! other's files.
 
 use memberlist_tests::agents::name;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::replicas::{REPLICAS, Replicas, Version};
@@ -13,8 +14,8 @@ struct Journal {
 }
 
 impl Journal {
-    fn start(release: &'static str, versions: [Version; 3]) -> Self {
-        let mut replicas = Replicas::with_voters(release);
+    fn start(versions: [Version; 3]) -> Self {
+        let mut replicas = Replicas::with_voters();
         for (number, version) in versions.into_iter().enumerate() {
             replicas.start(number, version);
         }
@@ -53,8 +54,8 @@ impl Journal {
 }
 
 /// Makes voter 0 the leader of voter 1, which needs a snapshot and then takes over.
-fn replicate(release: &'static str, leader: Version, follower: Version) {
-    let mut journal = Journal::start(release, [leader, follower, leader]);
+fn replicate(leader: Version, follower: Version) {
+    let mut journal = Journal::start([leader, follower, leader]);
     for number in REPLICAS {
         journal.append_through(number, 3);
     }
@@ -76,17 +77,53 @@ fn replicate(release: &'static str, leader: Version, follower: Version) {
     journal.check();
 }
 
-fn released_leader_replicates_its_log_and_snapshot_to_a_current_voter(release: &'static str) {
-    replicate(release, Version::Released, Version::Current);
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn released_leader_replicates_its_log_and_snapshot_to_a_current_voter() {
+    replicate(Version::Released, Version::Current);
 }
 
-fn current_leader_replicates_its_log_and_snapshot_to_a_released_voter(release: &'static str) {
-    replicate(release, Version::Current, Version::Released);
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn current_leader_replicates_its_log_and_snapshot_to_a_released_voter() {
+    replicate(Version::Current, Version::Released);
+}
+
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn journal_keeps_each_entry_during_a_rolling_upgrade_and_a_rollback() {
+    let mut replicas = Journal::start([Version::Released; 3]).replicas;
+    let mut next = 0;
+    // A leader that stops may leave the outcome of one write unknown. Such a number is in the journal at most once.
+    let mut unknown = Vec::new();
+
+    for version in [Version::Current, Version::Released] {
+        for number in REPLICAS {
+            let load = json!({ "command": "start_appends", "from": next });
+            let written = replicas.under_load(number, load, |replicas| {
+                replicas.leave(number);
+                replicas.start(number, version);
+            });
+            let new_unknown = Vec::<u64>::deserialize(&written["unknown"]).unwrap();
+            let end = written["next"].as_u64().unwrap();
+            assert!(new_unknown.len() <= 1 && end > next + new_unknown.len() as u64, "{written}");
+            unknown.extend(new_unknown);
+            next = end;
+
+            replicas.wait_for_voters();
+            for journal in replicas.call_all("read_journal") {
+                let journal = Vec::<u64>::deserialize(journal).unwrap();
+                let is_expected = |entry: &u64| !unknown.contains(entry) || journal.contains(entry);
+                assert_eq!(journal, Vec::from_iter((0..next).filter(is_expected)));
+            }
+        }
+    }
+    replicas.assert_all_messages_were_decoded();
 }
 
 /// Restarts all voters with the version `reader`, on the files that the version `writer` has left.
-fn reopen(release: &'static str, writer: Version, reader: Version) {
-    let mut journal = Journal::start(release, [writer; 3]);
+fn reopen(writer: Version, reader: Version) {
+    let mut journal = Journal::start([writer; 3]);
     journal.append_until_compacted(0);
     journal.append_through(0, 3);
     let ids = |status: Value| -> Vec<Value> {
@@ -107,26 +144,14 @@ fn reopen(release: &'static str, writer: Version, reader: Version) {
     journal.check();
 }
 
-fn raft_files_of_the_release_keep_their_snapshot_log_and_voters(release: &'static str) {
-    reopen(release, Version::Released, Version::Current);
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn raft_files_of_the_release_keep_their_snapshot_log_and_voters() {
+    reopen(Version::Released, Version::Current);
 }
 
-fn current_raft_files_keep_their_snapshot_log_and_voters_in_a_rollback(release: &'static str) {
-    reopen(release, Version::Current, Version::Released);
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn current_raft_files_keep_their_snapshot_log_and_voters_in_a_rollback() {
+    reopen(Version::Current, Version::Released);
 }
-
-// The redb of 0.1.2 cannot open a file that a later version has created.
-tests_against!(
-    v0_1_2,
-    "0.1.2",
-    released_leader_replicates_its_log_and_snapshot_to_a_current_voter,
-    current_leader_replicates_its_log_and_snapshot_to_a_released_voter,
-    raft_files_of_the_release_keep_their_snapshot_log_and_voters,
-);
-
-since_0_1_3!(
-    released_leader_replicates_its_log_and_snapshot_to_a_current_voter,
-    current_leader_replicates_its_log_and_snapshot_to_a_released_voter,
-    raft_files_of_the_release_keep_their_snapshot_log_and_voters,
-    current_raft_files_keep_their_snapshot_log_and_voters_in_a_rollback,
-);

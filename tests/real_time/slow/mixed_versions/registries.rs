@@ -1,4 +1,4 @@
-//! Registries of a release and of the current code in one cluster.
+//! Registries of the release and of the current code in one cluster.
 //!
 //! Nodes must see the same entries, reach each other's actors, and agree on one holder of a claimed name.
 //! Each topic message must be delivered or reported as missed. Meanwhile nodes leave, are killed, and are
@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use memberlist_tests::agents::{Agents, CRASH, DETECTING, NEWS, name};
+use memberlist_tests::agents::{Agents, CRASH, NEWS, name};
 use memberlist_tests::directory::Directory;
 use memberlist_tests::programs::{Executable, helper};
 use nix::sys::signal::Signal;
@@ -28,8 +28,6 @@ const STABLE_PERIOD: Duration = Duration::from_secs(1);
 struct Mixed {
     agents: Agents,
     released: Executable,
-    /// Whether the release can read the patient settings.
-    is_patient: bool,
     /// The running nodes, and whether each runs the released version.
     running: BTreeMap<usize, bool>,
     dir: Directory,
@@ -46,9 +44,6 @@ impl Mixed {
             vec!["--keyring-file", keys.to_str().unwrap(), "--rejoin-file", members.to_str().unwrap()];
         if seed.is_some() || self.running.is_empty() {
             options.extend(["--key", KEY]);
-        }
-        if !self.is_patient {
-            options.extend(DETECTING);
         }
         self.agents.start(number, program, seed, &options);
         self.running.insert(number, is_released);
@@ -171,14 +166,13 @@ fn is_agreement(entries: &BTreeMap<usize, BTreeSet<String>>, expected: &BTreeSet
     entries.values().all(|other| other == first) && expected.is_subset(first) && has_one_leader
 }
 
-since_0_1_1!(registries_agree_through_upgrades,);
-
-fn registries_agree_through_upgrades(version: &str) {
-    let released = released("registry", version);
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn registries_agree_through_upgrades() {
+    let released = released("registry");
     let agents = Agents::default();
     let dir = Directory::new();
-    let is_patient = version != "0.1.1";
-    let mut mixed = Mixed { agents, released, is_patient, running: BTreeMap::new(), dir, rounds: 0 };
+    let mut mixed = Mixed { agents, released, running: BTreeMap::new(), dir, rounds: 0 };
 
     // Current nodes join through released nodes, and vice versa.
     for (number, is_released, seed) in

@@ -1,4 +1,4 @@
-//! A cluster of `replica` processes, each of which runs either a release or the current code.
+//! A cluster of `replica` processes, each of which runs either the release or the current code.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -27,33 +27,22 @@ pub enum Version {
 #[derive(Default)]
 pub struct Replicas {
     agents: Agents,
-    /// The release that [`Version::Released`] stands for.
-    release: &'static str,
     running: BTreeMap<usize, Version>,
     /// The directory for the Raft files, if the replicas are voters.
     raft_dir: Option<Directory>,
     has_json_state: bool,
-    idle_timeout: Option<Duration>,
 }
 
 impl Replicas {
-    pub fn new(release: &'static str) -> Self {
-        Self { release, ..Self::default() }
-    }
-
     /// Returns a cluster whose replicas run Raft voters, with fenced placement for the keyed actors and the
     /// job.
-    pub fn with_voters(release: &'static str) -> Self {
-        Self { raft_dir: Some(Directory::new()), ..Self::new(release) }
+    pub fn with_voters() -> Self {
+        Self { raft_dir: Some(Directory::new()), ..Self::default() }
     }
 
-    /// Makes the replicas keep their accounts with `keep_state`, or hand them off as JSON in version 0.1.3.
+    /// Makes the replicas keep their accounts with `keep_state` instead of `hand_over`.
     pub fn with_json_state(self) -> Self {
         Self { has_json_state: true, ..self }
-    }
-
-    pub fn with_idle_timeout(self, timeout: Duration) -> Self {
-        Self { idle_timeout: Some(timeout), ..self }
     }
 
     pub fn running(&self) -> Vec<usize> {
@@ -63,23 +52,19 @@ impl Replicas {
     /// Starts a replica. If a replica of the other version is running, the new replica joins through it.
     pub fn start(&mut self, number: usize, version: Version) {
         let program = match version {
-            Version::Released => released("replica", self.release),
+            Version::Released => released("replica"),
             Version::Current => helper("replica"),
         };
         let seed = self.running.iter().min_by_key(|(_, other)| **other == version).map(|(seed, _)| *seed);
 
         let voters = REPLICAS.map(name).join(",");
         let raft_dir = self.raft_dir.as_ref().map(|dir| file(dir, number, "raft"));
-        let idle_seconds = self.idle_timeout.map(|timeout| timeout.as_secs().to_string());
         let mut options = Vec::new();
         if let Some(dir) = &raft_dir {
             options.extend(["--voters", &voters, "--raft-dir", dir.to_str().unwrap()]);
         }
         if self.has_json_state {
             options.extend(["--state", "json"]);
-        }
-        if let Some(seconds) = &idle_seconds {
-            options.extend(["--idle", seconds]);
         }
 
         self.agents.start(number, &program, seed, &options);
@@ -94,6 +79,14 @@ impl Replicas {
         assert!(self.agents.end(number).success());
         self.running.remove(&number);
         warnings.as_str().unwrap().to_owned()
+    }
+
+    /// Runs `change` while another replica than `number` executes the command `load`. Returns the load's result.
+    pub fn under_load(&mut self, number: usize, load: Value, change: impl FnOnce(&mut Self)) -> Value {
+        let writer = (number + 1) % REPLICAS.len();
+        self.call(writer, load);
+        change(self);
+        self.call(writer, json!({ "command": "stop_load" }))
     }
 
     pub fn kill(&mut self, number: usize) {

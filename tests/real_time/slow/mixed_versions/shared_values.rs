@@ -1,4 +1,4 @@
-//! Shared maps, sets, cells and counters in a cluster of a release and the current code.
+//! Shared maps, sets, cells and counters in a cluster of the release and the current code.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -37,8 +37,10 @@ impl Expected {
     }
 }
 
-fn shared_values_survive_a_rolling_upgrade_and_a_rollback(release: &'static str) {
-    let mut replicas = Replicas::new(release);
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn shared_values_survive_a_rolling_upgrade_and_a_rollback() {
+    let mut replicas = Replicas::default();
     let mut expected = Expected::default();
     for number in REPLICAS {
         replicas.start(number, Version::Released);
@@ -67,10 +69,7 @@ enum Holder {
     CurrentWithTtl,
 }
 
-/// The warning that release 0.1.2 logs if no peer confirms a handoff.
-const OLD_HANDOFF_WARNING: &str = "no member has confirmed that it has this shared value";
-
-/// The warning that later versions log if no peer confirms a handoff.
+/// The warning that a holder logs if no peer confirms a handoff.
 const HANDOFF_WARNING: &str = "no member confirmed the handoff of a shared value";
 
 fn sessions(replicas: &mut Replicas, number: usize, action: Value) -> Value {
@@ -106,8 +105,8 @@ impl Keys {
 
 /// Checks replication between two holders: `first` writes alone, `second` fetches a copy, both write, and
 /// `first` hands the map off.
-fn replicate(release: &'static str, first: Holder, second: Holder) {
-    let mut replicas = Replicas::new(release);
+fn replicate(first: Holder, second: Holder) {
+    let mut replicas = Replicas::default();
     let mut keys = Keys::default();
     start_holder(&mut replicas, 0, first);
     keys.write(&mut replicas, 0, 4_000);
@@ -121,45 +120,49 @@ fn replicate(release: &'static str, first: Holder, second: Holder) {
             let what = format!("{count} writes of {holder:?} have arrived");
             poll(&what, || keys.is_on(&mut replicas, reader), |has_arrived| *has_arrived);
 
-            if !matches!(holder, Holder::Released) {
-                keys.write(&mut replicas, writer, count);
-                let report = sessions(&mut replicas, writer, json!("flush"));
-                assert_eq!(report, json!({ "is_complete": true, "confirmed": [name(reader)] }));
-                assert!(keys.is_on(&mut replicas, reader), "{count} flushed writes are missing");
-            }
+            keys.write(&mut replicas, writer, count);
+            let report = sessions(&mut replicas, writer, json!("flush"));
+            assert_eq!(report, json!({ "is_complete": true, "confirmed": [name(reader)] }));
+            assert!(keys.is_on(&mut replicas, reader), "{count} flushed writes are missing");
         }
     }
 
     keys.write(&mut replicas, 0, 4_000);
     let warnings = replicas.leave(0);
-    assert!(!warnings.contains(OLD_HANDOFF_WARNING), "{warnings}");
     assert!(!warnings.contains(HANDOFF_WARNING), "{warnings}");
     assert!(keys.is_on(&mut replicas, 1), "the last writes of {first:?} are missing after its leave");
     replicas.assert_all_messages_were_decoded();
 }
 
-fn map_replicates_from_the_release_to_the_current_code(release: &'static str) {
-    replicate(release, Holder::Released, Holder::Current);
-    replicate(release, Holder::Released, Holder::CurrentWithTtl);
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn map_replicates_from_the_release_to_the_current_code() {
+    replicate(Holder::Released, Holder::Current);
+    replicate(Holder::Released, Holder::CurrentWithTtl);
 }
 
-fn map_replicates_from_the_current_code_to_the_release(release: &'static str) {
-    replicate(release, Holder::Current, Holder::Released);
-    replicate(release, Holder::CurrentWithTtl, Holder::Released);
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn map_replicates_from_the_current_code_to_the_release() {
+    replicate(Holder::Current, Holder::Released);
+    replicate(Holder::CurrentWithTtl, Holder::Released);
 }
 
-fn current_node_does_not_confirm_the_hand_over_of_a_map_that_it_has_not_opened(release: &'static str) {
-    let mut replicas = Replicas::new(release);
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn current_node_does_not_confirm_the_hand_over_of_a_map_that_it_has_not_opened() {
+    let mut replicas = Replicas::default();
     replicas.start(0, Version::Current);
     start_holder(&mut replicas, 1, Holder::Released);
     Keys::default().write(&mut replicas, 1, 4);
     let warnings = replicas.leave(1);
-    let expected = if release == "0.1.2" { OLD_HANDOFF_WARNING } else { HANDOFF_WARNING };
-    assert!(warnings.contains(expected), "{warnings}");
+    assert!(warnings.contains(HANDOFF_WARNING), "{warnings}");
 }
 
-fn flush_waits_for_a_released_holder_that_has_only_read_the_map(release: &'static str) {
-    let mut replicas = Replicas::new(release);
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn flush_waits_for_a_released_holder_that_has_only_read_the_map() {
+    let mut replicas = Replicas::default();
     let mut keys = Keys::default();
     start_holder(&mut replicas, 0, Holder::Current);
     start_holder(&mut replicas, 1, Holder::Released);
@@ -168,11 +171,3 @@ fn flush_waits_for_a_released_holder_that_has_only_read_the_map(release: &'stati
     assert_eq!(report, json!({ "is_complete": true, "confirmed": [name(1)] }));
     assert!(keys.is_on(&mut replicas, 1));
 }
-
-since_0_1_2!(
-    shared_values_survive_a_rolling_upgrade_and_a_rollback,
-    map_replicates_from_the_release_to_the_current_code,
-    map_replicates_from_the_current_code_to_the_release,
-    current_node_does_not_confirm_the_hand_over_of_a_map_that_it_has_not_opened,
-    flush_waits_for_a_released_holder_that_has_only_read_the_map,
-);

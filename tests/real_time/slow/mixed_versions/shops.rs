@@ -1,5 +1,6 @@
 //! Sessions, a scheduled job and persisted files in a cluster of `shop` processes, with and without UDP.
 
+mod load;
 mod password_changes;
 mod rules;
 mod services;
@@ -20,7 +21,6 @@ use super::{file, released};
 #[derive(Default)]
 struct Shops {
     agents: Agents,
-    release: &'static str,
     is_tcp_only: bool,
     dir: Directory,
     /// The HTTP addresses of the running replicas.
@@ -31,9 +31,9 @@ struct Shops {
 }
 
 impl Shops {
-    /// Starts three replicas of a release. The last replica does not run the job, so its crash repeats no run.
-    fn new(release: &'static str, is_tcp_only: bool) -> Self {
-        let mut shops = Self { release, is_tcp_only, ..Self::default() };
+    /// Starts three replicas of the release. The last replica does not run the job, so its crash repeats no run.
+    fn new(is_tcp_only: bool) -> Self {
+        let mut shops = Self { is_tcp_only, ..Self::default() };
         shops.start(&[0, 1], Version::Released);
         shops.check_job();
         shops.start(&[2], Version::Released);
@@ -43,7 +43,7 @@ impl Shops {
     /// Starts replicas with their earlier files, and waits until all replicas are ready.
     fn start(&mut self, numbers: &[usize], version: Version) {
         let program = match version {
-            Version::Released => released("shop", self.release),
+            Version::Released => released("shop"),
             Version::Current => helper("shop"),
         };
         let from = self.agents.now();
@@ -101,8 +101,7 @@ impl Shops {
 
     fn log_in(&mut self, number: usize, user: &str, old_cookie: &str) {
         let response = self.change(number, "POST", &format!("/login/{user}"), old_cookie, "");
-        let cookie = response.header("set-cookie").unwrap().split(';').next().unwrap();
-        self.sessions.push((format!("cookie: {cookie}\r\n"), Some(user.to_owned())));
+        self.sessions.push((cookie_header(&response), Some(user.to_owned())));
     }
 
     /// On each replica: logs two users in, sets two flags, and ends the oldest session and the oldest flag.
@@ -177,13 +176,18 @@ impl Shops {
     }
 }
 
-/// Upgrades all replicas and rolls them back, with their files. Then checks that each version detects a crash of the other.
+/// Returns the header with which a client sends the cookie of a response.
+fn cookie_header(response: &Response) -> String {
+    let cookie = response.header("set-cookie").unwrap().split(';').next().unwrap();
+    format!("cookie: {cookie}\r\n")
+}
+
+/// Upgrades all replicas and rolls them back, with their files and under load. Then checks that each version detects a crash of the other.
 fn upgrade_and_roll_back(mut shops: Shops) {
     shops.write();
     for version in [Version::Current, Version::Released] {
         for number in REPLICAS {
-            shops.leave(number);
-            shops.start(&[number], version);
+            shops.replace_under_load(number, version);
             shops.check_sessions();
             shops.write();
             shops.check_sessions();
@@ -206,16 +210,22 @@ fn upgrade_and_roll_back(mut shops: Shops) {
     }
 }
 
-fn sessions_flags_and_a_job_survive_a_rolling_upgrade_and_a_rollback(release: &'static str) {
-    upgrade_and_roll_back(Shops::new(release, false));
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn sessions_flags_and_a_job_survive_a_rolling_upgrade_and_a_rollback() {
+    upgrade_and_roll_back(Shops::new(false));
 }
 
-fn sessions_flags_and_a_job_survive_a_rolling_upgrade_and_a_rollback_without_udp(release: &'static str) {
-    upgrade_and_roll_back(Shops::new(release, true));
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn sessions_flags_and_a_job_survive_a_rolling_upgrade_and_a_rollback_without_udp() {
+    upgrade_and_roll_back(Shops::new(true));
 }
 
-fn map_files_job_records_and_peers_files_of_the_release_are_read(release: &'static str) {
-    let mut shops = Shops::new(release, false);
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn map_files_job_records_and_peers_files_of_the_release_are_read() {
+    let mut shops = Shops::new(false);
     shops.kill(2);
     shops.wait_until_settled();
     shops.write();
@@ -237,8 +247,10 @@ fn map_files_job_records_and_peers_files_of_the_release_are_read(release: &'stat
     }
 }
 
-fn sessions_of_the_release_can_be_ended_by_user_on_all_versions(release: &'static str) {
-    let mut shops = Shops::new(release, false);
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn sessions_of_the_release_can_be_ended_by_user_on_all_versions() {
+    let mut shops = Shops::new(false);
     shops.write();
     shops.leave(0);
     shops.start(&[0], Version::Current);
@@ -247,8 +259,10 @@ fn sessions_of_the_release_can_be_ended_by_user_on_all_versions(release: &'stati
     shops.check_sessions();
 }
 
-fn the_release_finds_all_entries_of_a_map_that_had_a_journal(release: &'static str) {
-    let mut shops = Shops { release, ..Shops::default() };
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn the_release_finds_all_entries_of_a_map_that_had_a_journal() {
+    let mut shops = Shops::default();
     shops.start(&[0], Version::Current);
     for number in 0..8 {
         let flag = format!("flag-{number}");
@@ -261,11 +275,3 @@ fn the_release_finds_all_entries_of_a_map_that_had_a_journal(release: &'static s
     shops.start(&[0], Version::Released);
     assert!(shops.statuses()[0]["flags"] == json!(shops.flags));
 }
-
-since_0_1_3!(
-    sessions_of_the_release_can_be_ended_by_user_on_all_versions,
-    the_release_finds_all_entries_of_a_map_that_had_a_journal,
-    sessions_flags_and_a_job_survive_a_rolling_upgrade_and_a_rollback,
-    sessions_flags_and_a_job_survive_a_rolling_upgrade_and_a_rollback_without_udp,
-    map_files_job_records_and_peers_files_of_the_release_are_read,
-);

@@ -11,8 +11,6 @@ use super::released;
 
 const REPLICAS: usize = 3;
 
-since_0_1_6!(singleton_actor_never_has_two_holders_in_an_upgrade_and_its_rollback,);
-
 fn start(agents: &mut Agents, number: usize, program: &Executable) {
     agents.start(number, program, number.checked_sub(1), &[]);
     agents.wait("the replica competes", 0, [number], NEWS, |line| line["event"] == "competes");
@@ -34,8 +32,10 @@ fn holder(agents: &mut Agents) -> Option<usize> {
     holder
 }
 
-fn singleton_actor_never_has_two_holders_in_an_upgrade_and_its_rollback(release: &str) {
-    let old = released("singleton", release);
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn singleton_actor_never_has_two_holders_in_an_upgrade_and_its_rollback() {
+    let old = released("singleton");
     let new = helper("singleton");
     let mut agents = Agents::default();
     for number in 0..REPLICAS {

@@ -1,4 +1,4 @@
-//! Requests between a release and the current code, during a leave and under flow control.
+//! Requests between the release and the current code, during a leave and under flow control.
 
 use std::time::Instant;
 
@@ -17,14 +17,6 @@ const LARGE_BYTES: usize = 5_000_000;
 
 /// The number of large requests in each round. Together they fit into the send queue.
 const CONCURRENT_REQUESTS: usize = 4;
-
-since_0_1_4!(
-    leaving_node_answers_the_accepted_request_of_a_release_and_refuses_new_requests,
-    large_requests_from_a_release_keep_working,
-    large_requests_to_a_release_keep_working,
-    release_accepts_repeated_pauses_waiting_responses_and_keepalives,
-    release_reads_an_upload,
-);
 
 pub(super) fn start(caller: &Executable, worker: &Executable) -> Agents {
     let mut agents = Agents::default();
@@ -52,8 +44,10 @@ fn wait_for_outcomes(agents: &mut Agents, from: usize, count: usize) -> Vec<Valu
     }
 }
 
-fn leaving_node_answers_the_accepted_request_of_a_release_and_refuses_new_requests(release: &str) {
-    let mut agents = start(&released("worker", release), &helper("worker"));
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn leaving_node_answers_the_accepted_request_of_a_release_and_refuses_new_requests() {
+    let mut agents = start(&released("worker"), &helper("worker"));
     agents.tell(CALLER, "hold");
     agents.wait("the request is accepted", 0, [WORKER], NEWS, |line| line["event"] == "holding");
 
@@ -72,16 +66,22 @@ fn leaving_node_answers_the_accepted_request_of_a_release_and_refuses_new_reques
     assert!(agents.end(WORKER).success());
 }
 
-fn large_requests_from_a_release_keep_working(release: &str) {
-    send_large_requests(start(&released("worker", release), &helper("worker")));
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn large_requests_from_a_release_keep_working() {
+    send_large_requests(start(&released("worker"), &helper("worker")));
 }
 
-fn large_requests_to_a_release_keep_working(release: &str) {
-    send_large_requests(start(&helper("worker"), &released("worker", release)));
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn large_requests_to_a_release_keep_working() {
+    send_large_requests(start(&helper("worker"), &released("worker")));
 }
 
-fn release_accepts_repeated_pauses_waiting_responses_and_keepalives(release: &str) {
-    let mut agents = start(&released("worker", release), &helper("worker"));
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn release_accepts_repeated_pauses_waiting_responses_and_keepalives() {
+    let mut agents = start(&released("worker"), &helper("worker"));
     for (command, count) in [("ask 700 1000000", 20), ("fetch 15000000", 4), ("upload 16000", 1)] {
         let from = agents.now();
         for _ in 0..count {
@@ -91,8 +91,10 @@ fn release_accepts_repeated_pauses_waiting_responses_and_keepalives(release: &st
     }
 }
 
-fn release_reads_an_upload(release: &str) {
-    let mut agents = start(&helper("worker"), &released("worker", release));
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn release_reads_an_upload() {
+    let mut agents = start(&helper("worker"), &released("worker"));
     for command in ["ask 0 0", "upload 10"] {
         assert_eq!(outcome_after(&mut agents, CALLER, command), "answered");
     }

@@ -1,4 +1,4 @@
-//! The rules of `end_where`, beside replicas that neither know the rules nor keep the stamps of sessions.
+//! The rules of `end_where`, and the stamps of sessions that each version renews.
 
 use super::Shops;
 use crate::mixed_versions::replicas::{REPLICAS, Version};
@@ -14,8 +14,10 @@ pub(super) fn renew_everywhere(shops: &mut Shops, user: &str) {
     }
 }
 
-fn a_password_change_survives_an_upgrade_a_rollback_and_another_upgrade(release: &'static str) {
-    let mut shops = Shops::new(release, false);
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn a_password_change_survives_an_upgrade_a_rollback_and_another_upgrade() {
+    let mut shops = Shops::new(false);
     shops.log_in(1, "ann", "");
     shops.leave(0);
     shops.start(&[0], Version::Current);
@@ -33,5 +35,3 @@ fn a_password_change_survives_an_upgrade_a_rollback_and_another_upgrade(release:
         }
     }
 }
-
-since_0_1_4!(a_password_change_survives_an_upgrade_a_rollback_and_another_upgrade,);

@@ -9,8 +9,8 @@ use super::password_changes::renew_everywhere;
 use crate::mixed_versions::replicas::{REPLICAS, Version, poll};
 
 /// Returns stopped replicas, of which only the third has sessions of `ann` and `bob` in its files.
-fn with_unseen_sessions(release: &'static str) -> Shops {
-    let mut shops = Shops { release, ..Shops::default() };
+fn with_unseen_sessions() -> Shops {
+    let mut shops = Shops::default();
     shops.start(&[2], Version::Released);
     shops.log_in(2, "ann", "");
     shops.log_in(2, "bob", "");
@@ -30,9 +30,11 @@ fn pass_files(shops: &mut Shops, versions: [Version; 2]) {
     }
 }
 
-fn a_rule_of_either_version_survives_in_the_files_and_in_a_rolling_deploy(release: &'static str) {
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn a_rule_of_either_version_survives_in_the_files_and_in_a_rolling_deploy() {
     for [author, other] in [[Version::Released, Version::Current], [Version::Current, Version::Released]] {
-        let mut shops = with_unseen_sessions(release);
+        let mut shops = with_unseen_sessions();
         let mut unseen = std::mem::take(&mut shops.sessions);
         shops.start(&[0], author);
         assert_eq!(shops.change(0, "POST", "/store/end", "", "ann").body, "0");
@@ -52,8 +54,10 @@ fn a_rule_of_either_version_survives_in_the_files_and_in_a_rolling_deploy(releas
     }
 }
 
-fn end_all_is_final_after_a_rollback_and_another_upgrade(release: &'static str) {
-    let mut shops = with_unseen_sessions(release);
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn end_all_is_final_after_a_rollback_and_another_upgrade() {
+    let mut shops = with_unseen_sessions();
     shops.start(&[0], Version::Current);
     assert_eq!(shops.change(0, "POST", "/store/end-all", "", "").body, "0");
     for (_, user) in &mut shops.sessions {
@@ -66,8 +70,10 @@ fn end_all_is_final_after_a_rollback_and_another_upgrade(release: &'static str) 
     shops.check_sessions();
 }
 
-fn end_all_ends_the_sessions_of_both_versions_but_no_later_login(release: &'static str) {
-    let mut shops = Shops::new(release, false);
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn end_all_ends_the_sessions_of_both_versions_but_no_later_login() {
+    let mut shops = Shops::new(false);
     shops.leave(0);
     shops.start(&[0], Version::Current);
     shops.log_in(0, "ann", "");
@@ -84,9 +90,3 @@ fn end_all_ends_the_sessions_of_both_versions_but_no_later_login(release: &'stat
     }
     shops.check_flags();
 }
-
-since_0_1_5!(
-    a_rule_of_either_version_survives_in_the_files_and_in_a_rolling_deploy,
-    end_all_is_final_after_a_rollback_and_another_upgrade,
-    end_all_ends_the_sessions_of_both_versions_but_no_later_login,
-);

@@ -5,8 +5,10 @@ use std::time::SystemTime;
 use super::Shops;
 use crate::mixed_versions::replicas::{REPLICAS, Version, poll};
 
-fn rate_limit_is_shared_by_both_versions(release: &'static str) {
-    let mut shops = Shops::new(release, false);
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn rate_limit_is_shared_by_both_versions() {
+    let mut shops = Shops::new(false);
     shops.leave(0);
     shops.start(&[0], Version::Current);
 
@@ -20,13 +22,15 @@ fn rate_limit_is_shared_by_both_versions(release: &'static str) {
     poll("each user gets six of nine requests", round, |allowed| *allowed == [6; 30]);
 
     let error = shops.change(0, "POST", "/limit/0/reset", "", "").body;
-    assert_eq!(error.contains("cannot reset keys"), release == "0.1.4", "{error}");
+    assert_eq!(error, "");
     shops.check_flags();
 }
 
-fn job_that_one_version_pauses_stays_paused_until_the_other_resumes_it(release: &'static str) {
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn job_that_one_version_pauses_stays_paused_until_the_other_resumes_it() {
     let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
-    let mut shops = Shops { release, ..Shops::default() };
+    let mut shops = Shops::default();
     shops.start(&[0], Version::Released);
     shops.check_job();
     shops.start(&[1], Version::Current);
@@ -45,8 +49,3 @@ fn job_that_one_version_pauses_stays_paused_until_the_other_resumes_it(release: 
     let runs = poll("the job runs again", runs, |runs| runs.iter().any(|due| *due > resumed_at));
     assert!(runs.iter().all(|due| *due <= paused_at || *due >= resumed_at), "{runs:?}");
 }
-
-since_0_1_4!(
-    rate_limit_is_shared_by_both_versions,
-    job_that_one_version_pauses_stays_paused_until_the_other_resumes_it,
-);
