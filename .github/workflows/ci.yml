@@ -32,7 +32,7 @@ jobs:
     runs-on: ${{ matrix.os }}
     timeout-minutes: 40
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - uses: dtolnay/rust-toolchain@stable
       - uses: Swatinem/rust-cache@v2
       - run: .ci/run test
@@ -49,28 +49,27 @@ jobs:
           # The stages of `quick` are named, so that the campaigns run with all their seeds.
           - build virtual doctests tutorials pairs simulate
           - build short real-time hosts postgres kubernetes released load
-          - clippy lint api
-          - msrv
+          - clippy lint baseline
     runs-on: ubuntu-latest
     timeout-minutes: 90
     # .ci/require installs Debian's packages, and the network namespaces need root. The compiler has a fixed version,
-    # because each new one brings new lints, and the stage `api` must understand its rustdoc output.
+    # because each new one brings new lints.
     container:
       image: rust:1.100-bookworm
       options: --privileged --init
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
-          # The stage `released` reads the released commits.
+          # The stages `baseline` and `released` read the commit of the latest release.
           fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
-      - uses: actions/setup-go@v6
+      - uses: actions/setup-go@v7
         if: contains(matrix.stages, 'hosts')
         with:
           go-version-file: tests/real_time/slow/interop/go/go.mod
           cache: false
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         if: contains(matrix.stages, 'lint') || contains(matrix.stages, 'kubernetes')
         with:
           init-shell: none

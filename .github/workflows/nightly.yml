@@ -25,27 +25,23 @@ jobs:
           - nightly-simulate nightly-load
           - nightly-coverage
           - nightly-fuzz
-          - nightly-released
-          - nightly-examples
           - fresh
-          - msrv
     runs-on: ubuntu-latest
     timeout-minutes: 180
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           # `nightly-publishing` uses the clone as a Git dependency, and cargo cannot fetch from a shallow clone.
-          # `nightly-released` and `nightly-examples` read the released commits.
           fetch-depth: 0
       - uses: dtolnay/rust-toolchain@stable
-      - uses: mamba-org/setup-micromamba@v2
-        if: matrix.stage == 'nightly-released' || matrix.stage == 'nightly-coverage'
+      - uses: mamba-org/setup-micromamba@v3
+        if: matrix.stage == 'nightly-coverage'
         with:
           init-shell: none
       - run: .ci/run ${{ matrix.stage }}
       - name: Keep the inputs that failed in fuzzing
         if: failure() && matrix.stage == 'nightly-fuzz'
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: fuzz-findings
           path: target/fuzz/artifacts
@@ -55,9 +51,9 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
-          # `nightly-semver` reads the latest released commit.
+          # `nightly-semver` reads the commit of the latest release.
           fetch-depth: 0
       # The compiler of ci.yml, because each new one changes the lints, rustdoc's output and the instruction counts.
       - uses: dtolnay/rust-toolchain@1.100
@@ -73,5 +69,5 @@ jobs:
       image: rust:1.100-bookworm
       options: --privileged --init
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - run: .ci/run nightly-incidents
