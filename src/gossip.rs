@@ -37,8 +37,6 @@ use crate::wire::message::{Alive, Message};
 use crate::wire::packet::packing::{PART_OVERHEAD, Packer};
 use crate::wire::relay::BroadcastId;
 
-old_names!(gossip);
-
 /// An update about a member.
 #[derive(Clone, Debug)]
 pub enum MembershipUpdate {

@@ -16,8 +16,6 @@ mod text;
 
 pub use text::KeysError;
 
-old_names!(keyring);
-
 /// Maximum number of keys in a keyring.
 pub const MAX_KEYS: usize = 16;
 

@@ -17,9 +17,6 @@
 //! | [`restart`] | the restart policy for actors that panic |
 //! | [`util`] | rate limits, queues, escaping of untrusted text |
 
-#[macro_use]
-mod compat;
-
 pub mod config;
 pub mod detector;
 mod display;
@@ -36,5 +33,3 @@ pub mod sync;
 pub mod trace_context;
 pub mod util;
 pub mod wire;
-
-old_names!(crate);

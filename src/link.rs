@@ -37,5 +37,3 @@ pub use sender::{DeliveryOutcome, InvalidAck, LinkSender, SendBufferFull};
 pub use crate::wire::link::{
     Answer, Carrier, ConnectionId, Hello, Lane, Limits, ReceivedRange, SentRange, Welcome,
 };
-
-old_names!(link);

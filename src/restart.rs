@@ -15,8 +15,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::internal::Backoff;
 
-old_names!(restart);
-
 /// The thresholds at which restarts of panicking actors escalate. Fields omitted from a configuration file
 /// keep their defaults.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -41,8 +41,6 @@ use crate::membership::member::MAX_FIRST_INCARNATION;
 use crate::membership::{Member, MemberState, Name, NodeId, View};
 use crate::wire::packet::{Labels, MAX_LABELS};
 
-old_names!(snapshot);
-
 mod text;
 
 /// Maximum size of an encoded snapshot, in bytes. This is ample for 64 peers with names of maximum length.

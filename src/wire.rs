@@ -56,8 +56,6 @@ mod tests;
 pub use self::capabilities::Wire;
 pub use self::error::WireError;
 
-old_names!(wire);
-
 impl Wire {
     /// Encodes a message at the start of `buffer` and returns the encoded length.
     ///

@@ -101,7 +101,6 @@
 
 mod assembly;
 mod cluster;
-mod compat;
 mod context;
 #[doc(hidden)]
 pub mod internal;
@@ -129,8 +128,6 @@ pub use self::cluster::fanout::Select;
 pub use self::cluster::shutdown::listener::HttpListener;
 pub use self::cluster::shutdown::{GracefulShutdown, ShutdownError};
 pub use self::cluster::{Cluster, WeakCluster};
-#[doc(hidden)]
-pub use self::compat::*;
 pub use self::joining::discover;
 pub use self::maps::handles::{SharedCell, SharedCounter, SharedMap, SharedSet};
 pub use self::maps::local_map::MapOptions;
@@ -140,8 +137,6 @@ pub use self::messaging::function::{concurrent_handler_fn, handler_fn};
 pub use self::messaging::own_broadcasts::BroadcastSent;
 pub use self::messaging::peer::{Peer, Sent};
 pub use self::messaging::subscription::Subscription;
-#[doc(hidden)]
-pub use self::messaging::traced_response::instrument_response;
 pub use self::public_types::address::Address;
 pub use self::public_types::errors::{
     AskError, Cause, ConfigError, NotSent, SendError, ShareError, StartError, Stopped,
@@ -152,10 +147,6 @@ pub use self::public_types::json::Json;
 pub use self::public_types::leave_report::LeaveReport;
 pub use self::public_types::peer_message::{PeerMessage, Request};
 pub use self::public_types::readiness::{Readiness, ReadinessCheck};
-#[doc(hidden)]
-pub use self::runtime::logs::LogCause;
-#[doc(hidden)]
-pub use self::runtime::rewritten_sources::SourceProblems;
 pub use self::runtime::store;
 #[cfg(feature = "tls")]
 pub use self::security::tls;
@@ -179,13 +170,26 @@ pub use actix_memberlist_derive::cluster_test;
 pub use memberlist_protocol::config;
 pub use memberlist_protocol::config::Config;
 pub use memberlist_protocol::config::address::{AddressError, BindAddr, Seed};
-#[doc(hidden)]
-pub use memberlist_protocol::debug_as_display;
 pub use memberlist_protocol::keyring::Key;
 pub use memberlist_protocol::membership::{Member, MemberState, NodeId, View};
-#[doc(hidden)]
-pub use memberlist_protocol::util::secrets::without_secrets;
 pub use memberlist_protocol::wire::Wire;
+
+// Examples in the manual and in this reference import these items from the root. Their pages are in their modules.
+#[cfg(feature = "dns")]
+#[doc(no_inline)]
+pub use self::discover::DnsResolver;
+#[cfg(feature = "tls")]
+#[doc(no_inline)]
+pub use self::tls::Tls;
+#[doc(no_inline)]
+pub use self::{
+    cluster_keys::{KeyError, Keyring},
+    delegate_hooks::{Broadcast, Export, Merge, Sender, SharedState},
+    discover::SystemResolver,
+    peer_messages::{MessageType, Receiver, from_bytes, to_bytes},
+    shared_values::{MapEvent, SharedValue},
+    trace_hooks::{IncomingTrace, SpanRelation, TraceContext, TraceHook, TracedAddr},
+};
 
 // The root has only the items that most applications need, and these modules group the rest. Their names have two
 // words, because a name such as `tracing` or `messages` would clash in a program that imports the root with a glob.

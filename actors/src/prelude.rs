@@ -2,7 +2,7 @@
 //!
 //! These names are left out, because they would be ambiguous beside other glob imports:
 //!
-//! - [`SendError`](crate::SendError), [`Condition`](crate::Condition) and [`Request`](crate::Request), which
+//! - [`SendError`](crate::SendError), [`Condition`](crate::member_info::Condition) and [`Request`](crate::Request), which
 //!   `actix::prelude` has too.
 //! - [`channel`](crate::channel()), [`Receiver`](crate::Receiver) and [`Sender`](crate::Sender), which the channel
 //!   modules of `std` and tokio have too.

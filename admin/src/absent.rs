@@ -10,7 +10,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use actix::Message;
-use actix_memberlist::{Cluster, Member, MemberState, PeerMessage, Select, UpdateError, View};
+use actix_memberlist::member_info::UpdateError;
+use actix_memberlist::{Cluster, Member, MemberState, PeerMessage, Select, View};
 use futures_util::StreamExt;
 use serde::{Deserialize, Serialize};
 

@@ -58,7 +58,7 @@ pub enum TokenError {
     Characters,
 }
 
-actix_memberlist::debug_as_display!(TokenError);
+actix_memberlist::internal::debug_as_display!(TokenError);
 
 impl FromStr for Token {
     type Err = TokenError;

@@ -2,9 +2,10 @@
 
 use std::time::{Duration, SystemTime};
 
+use actix_memberlist::Cluster;
 use actix_memberlist::internal::Probe;
-use actix_memberlist::metrics::{Reporter, Sample, Value, histograms};
-use actix_memberlist::{Cluster, Metrics};
+use actix_memberlist::metrics::v0_25::{Reporter, describe};
+use actix_memberlist::metrics::{Metrics, Sample, Value, histograms};
 use metrics::{Gauge, Label, counter, describe_gauge, gauge};
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusRecorder};
 use metrics_util::MetricKindMask;
@@ -31,7 +32,7 @@ impl Exporter {
         // The only possible error is an empty list of buckets, and every histogram has buckets.
         let builder = builder_with_buckets().unwrap_or_else(|_| base_builder());
         let recorder = builder.build_recorder();
-        metrics::with_local_recorder(&recorder, Metrics::describe);
+        metrics::with_local_recorder(&recorder, describe);
         Self { recorder, reporter: Reporter::new(&[]) }
     }
 
@@ -134,7 +135,7 @@ fn render_maps(snapshot: &Metrics) -> String {
 
     let recorder = PrometheusBuilder::new().with_recommended_naming(true).build_recorder();
     metrics::with_local_recorder(&recorder, || {
-        Metrics::describe();
+        describe();
         for sample in snapshot.samples() {
             if sample.name.starts_with("memberlist_map_") {
                 record_sample(sample);

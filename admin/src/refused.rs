@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use actix_memberlist::UpdateError;
+use actix_memberlist::member_info::UpdateError;
 use actix_web::http::StatusCode;
 use actix_web::http::header::WWW_AUTHENTICATE;
 use actix_web::{HttpResponse, ResponseError};

@@ -11,9 +11,10 @@ use std::time::{Duration, SystemTime};
 
 use actix::fut::wrap_future;
 use actix::{Actor, ActorContext, AsyncContext, Context, Handler, Message, MessageResult, ResponseFuture};
+use actix_memberlist::delegate_hooks::Pinged;
 use actix_memberlist::internal::{LibraryHandlers, is_configured_in_code};
 use actix_memberlist::{
-    AskError, Cause, MemberState, NodeId, NotSent, Peer, PeerMessage, Pinged, Select, Stopped, View,
+    AskError, Cause, MemberState, NodeId, NotSent, Peer, PeerMessage, Select, Stopped, View,
 };
 use futures_util::{StreamExt, stream};
 use serde::{Deserialize, Serialize};

@@ -80,7 +80,7 @@ pub enum AdminServerError {
     Stopped(#[from] Stopped),
 }
 
-actix_memberlist::debug_as_display!(AdminServerError);
+actix_memberlist::internal::debug_as_display!(AdminServerError);
 
 impl AdminServer {
     /// Starts the server. Like a [`Cluster`], the server keeps the node running.

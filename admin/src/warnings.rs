@@ -9,8 +9,7 @@ use std::fmt::{self, Write};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use actix_memberlist::LogCause;
-use actix_memberlist::internal::lock;
+use actix_memberlist::internal::{LogCause, lock};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};

@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use actix::{Actor, Context, Handler, Message};
-use actix_memberlist::internal::LibraryHandlers;
+use actix_memberlist::internal::{LibraryHandlers, schedule_metrics};
 use actix_memberlist::{Cluster, Config, PeerMessage, ReadinessCheck};
 use actix_memberlist_admin::{Access, Admin};
 use actix_web::test::TestRequest;
@@ -137,7 +137,7 @@ fn new_cluster_has_a_minute_to_run_an_overdue_job() {
     with_cluster(1, Config::lan(), 1, async |world| {
         let node = &world.nodes[0];
         let admin = Admin::new(node).unwrap();
-        node.schedule_metrics("billing").lock().unwrap().overdue_at = Some(node.now() - secs(7200));
+        schedule_metrics(node, "billing").lock().unwrap().overdue_at = Some(node.now() - secs(7200));
 
         sleep(secs(58)).await;
         assert_eq!(diagnosis(&admin).await, [""; 0]);

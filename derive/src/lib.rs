@@ -134,7 +134,7 @@ fn expand(input: &DeriveInput, package: Option<&str>) -> Result<TokenStream> {
         None => generated_kind(package, name, version.as_ref())?,
     };
     let lane = lane.map(|lane| {
-        quote! { const LANE: ::actix_memberlist::Lane = ::actix_memberlist::Lane::#lane; }
+        quote! { const LANE: ::actix_memberlist::peer_messages::Lane = ::actix_memberlist::peer_messages::Lane::#lane; }
     });
     let json = is_json.then(|| quote! { const IS_JSON: bool = true; });
 

@@ -93,7 +93,7 @@ pub async fn reach(
     let mut fleet = Fleet::of(nodes, seed, Config::lan()).await;
     if way == Way::Gossip {
         let (at, seeds) = (fleet.addr(nodes), [fleet.addr(0).to_string()]);
-        let old = fleet.builder(nodes).bind(at).seeds(seeds).of_version_1().start().await;
+        let old = fleet.builder(nodes).bind_addr(at).seeds(seeds).of_version_1().start().await;
         fleet.add(nodes, old.expect("node should start"));
         assert!(fleet.settle(secs(60)).await.is_some(), "the version 1 node did not join");
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use actix_memberlist::internal::at_handler;
 use actix_memberlist::{AskError, Cause, Cluster, NotSent, Peer, WeakCluster};
 use futures_util::future::join_all;
 use siphasher::sip::SipHasher13;
@@ -45,7 +46,7 @@ impl Group {
             let member = view.get(name).ok_or("not a member of the cluster")?;
             node.peer(&member.id).ok_or_else(|| format!("its member state is {}", member.state))?
         };
-        Ok(peer.at(self.number))
+        Ok(at_handler(&peer, self.number))
     }
 
     /// Requests the state of the voter on the named member.
@@ -60,7 +61,7 @@ impl Group {
         let members = node.peers().into_iter().chain([node.loopback()]);
 
         let inquiries = members.map(|member| async move {
-            let peer = member.at(self.number);
+            let peer = at_handler(&member, self.number);
             match peer.ask(&Inquiry, within).await {
                 Err(AskError::NotSent(NotSent::Never(Cause::NoHandler))) => None,
                 response => Some((peer.name().to_owned(), response.map_err(why_no_state))),

@@ -27,22 +27,20 @@ mod voters;
 pub use self::error::RaftError;
 #[cfg(feature = "register")]
 pub use self::lease_store::{RaftLeaseStore, RowChange, Rows};
-#[doc(hidden)]
-pub use self::missing_voters::MissingVoters;
 pub use self::raft::{MAX_COMMAND, Raft};
-// The name from earlier releases. On a re-export, `#[deprecated]` causes no warning for users.
-#[cfg(feature = "register")]
-#[doc(hidden)]
-#[deprecated]
-pub use self::lease_store::RaftLeaseStore as RaftRegister;
 pub use self::state_machine::StateMachine;
 pub use self::status::{Log, Role, Status, VoterStatus};
-#[cfg(feature = "testing")]
-#[doc(hidden)]
-pub use self::voter::testing;
 #[cfg(feature = "voter")]
 pub use self::voter::{Voter, VoterBuilder, VoterError};
 pub use self::voters::Voters;
+
+/// Items for the CLI, the tests and the benchmark of this project. They can change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::missing_voters::MissingVoters;
+    #[cfg(feature = "testing")]
+    pub use crate::voter::testing;
+}
 
 /// The name of the Raft group that replicates the lease store, which is the compare-and-swap store used for
 /// fenced placement.

@@ -1,7 +1,8 @@
 //! Messages that any node can send to a voter.
 
 use actix::Message;
-use actix_memberlist::{Lane, PeerMessage};
+use actix_memberlist::PeerMessage;
+use actix_memberlist::peer_messages::Lane;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 

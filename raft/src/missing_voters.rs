@@ -20,7 +20,6 @@ fn published() -> MutexGuard<'static, Vec<(WeakCluster, Weak<MissingVoters>)>> {
 }
 
 /// The nodes that are listed as voters of a group, but have not been added to the group.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MissingVoters {

@@ -26,7 +26,6 @@
 // The API reference lists the methods of `Services` in the order of these modules, so `start` comes first.
 mod start;
 
-mod compat;
 mod eligibility;
 #[doc(hidden)]
 pub mod internal;
@@ -45,8 +44,6 @@ pub mod session;
 mod singleton;
 mod topic;
 
-#[doc(hidden)]
-pub use self::compat::*;
 pub use self::keyed::{
     ActorKey, Fenced, FencingToken, Keyed, KeyedActor, KeyedBuilder, KeyedContext, KeyedError, KeyedStats,
     MAX_KEY, NotHandled, StateOrigin, StopReason,

@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use actix::Recipient;
+use actix_memberlist::internal::{serve_named, spawn};
 use actix_memberlist::{Cluster, PeerMessage, Stopped};
 
 use crate::registry::availability;
@@ -197,7 +198,7 @@ impl Services {
         let (watch, queue) = self.registry.write().watchers.add(pattern.clone());
         let node = self.registry.node.upgrade().ok_or(Stopped)?;
         let registry = Arc::downgrade(&self.registry);
-        node.spawn(deliver_events(registry, pattern, queue, watcher))?;
+        spawn(&node, deliver_events(registry, pattern, queue, watcher))?;
         Ok(watch)
     }
 
@@ -296,7 +297,7 @@ impl ActorHooks {
         let name: Arc<str> = name.into();
         let handler = actor.clone();
         let serve =
-            move |node: &Cluster, number| node.serve_named(number, name.clone(), handler.clone()).map(Some);
+            move |node: &Cluster, number| serve_named(node, number, name.clone(), handler.clone()).map(Some);
         Ok(Self { is_connected: Arc::new(move || actor.connected()), serve: Arc::new(serve) })
     }
 }

@@ -8,10 +8,10 @@ use std::net::{IpAddr, Ipv6Addr};
 use crate::util::text::Shown;
 
 mod bind;
-mod seed;
+pub(crate) mod seed;
 
 pub use bind::BindAddr;
-pub use seed::{Seed, is_service};
+pub use seed::Seed;
 
 /// The default cluster port.
 pub const DEFAULT_PORT: u16 = 7946;

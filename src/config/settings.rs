@@ -632,8 +632,7 @@ settings! {
     /// Maximum total size of the states that the application shares with peers, in bytes. The effective limit
     /// is at most half of `max_state_size`.
     ///
-    /// A state that would exceed the limit is not sent, and a counter records the omission. A second budget
-    /// of the same size covers all shared maps that are opened without options.
+    /// A state that would exceed the limit is not sent, and a counter records the omission.
     ///
     /// Range: 0 to 1 GiB. Default: 8 MiB.
     max_shared_state: usize as Size = 8 << 20 => 0..=1 << 30;

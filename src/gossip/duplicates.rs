@@ -7,8 +7,6 @@ use crate::internal::SortedMap;
 use crate::membership::NodeId;
 use crate::util::number_window::NumberWindow;
 
-old_names!(gossip::duplicates);
-
 /// Records which of one sender's latest 4,096 broadcast sequence numbers have been seen.
 type SeenNumbers = Box<NumberWindow<64>>;
 

@@ -11,8 +11,6 @@ use bytes::Bytes;
 use crate::internal::SortedMap;
 use crate::wire::packet::packing::{PART_OVERHEAD, Packer};
 
-old_names!(gossip::queue);
-
 /// The unique sort key of an entry in the broadcast queue.
 ///
 /// Entries are ordered by these criteria, in turn:

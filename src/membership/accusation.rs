@@ -8,8 +8,6 @@ use std::time::Instant;
 use crate::internal::SortedMap;
 use crate::membership::{Name, NodeId};
 
-old_names!(membership::accusation);
-
 /// The reason why a member was reported as suspect, dead or left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]

@@ -8,8 +8,6 @@ use crate::membership::{Name, NodeId};
 use crate::util::timer_queue::TimerQueue;
 use crate::wire::message::{Alive, Remembered};
 
-old_names!(membership::admission);
-
 /// How long the application's rejection of a joining node is cached. The cached rejection lapses early if the
 /// node announces a higher incarnation.
 ///

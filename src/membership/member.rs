@@ -17,8 +17,6 @@ pub use crate::membership::{
     versions::{VersionRange, Versions},
 };
 
-old_names!(membership::member);
-
 /// Maximum length of a node name, in bytes.
 pub const MAX_NAME: usize = 255;
 
@@ -198,7 +196,6 @@ impl Member {
     }
 
     /// Sets the time at which the member started, in seconds since the Unix epoch.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_start(self, seconds: u32) -> Self {
         Self { started: seconds, ..self }

@@ -60,8 +60,6 @@ use oldest::OldestMember;
 use suspicions::{Reminder, Suspicions};
 use unconfirmed::UnconfirmedDeaths;
 
-old_names!(membership::table);
-
 /// Minimum interval between two reports of the same name conflict.
 ///
 /// This is also the minimum interval between two corrections to a node with outdated membership state. For

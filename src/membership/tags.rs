@@ -10,8 +10,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-old_names!(membership::tags);
-
 /// Maximum combined size of a member's encoded metadata and tags, in bytes.
 pub const MAX_META: usize = 512;
 

@@ -7,8 +7,6 @@ use std::time::Instant;
 use crate::membership::{Member, MemberMap, MemberState, Name, NodeId, canonical};
 use crate::wire::message::Alive;
 
-old_names!(membership::view);
-
 /// An immutable snapshot of the cluster's membership, as seen by the local node.
 ///
 /// A view does not reflect later changes. The node creates a new view whenever the membership changes.
@@ -77,7 +75,6 @@ impl View {
     }
 
     /// Returns `true` if the node has learned of a peer since it started, whatever that peer's state is now.
-    #[doc(hidden)]
     pub fn has_met_peers(&self) -> bool {
         // The map always contains the local node.
         self.members.len() > 1 + self.restored.len()
@@ -99,9 +96,8 @@ impl View {
     }
 
     /// Sets the oldest member.
-    #[doc(hidden)]
     #[must_use]
-    pub fn with_oldest(self, oldest: Option<Arc<Member>>) -> Self {
+    pub(crate) fn with_oldest(self, oldest: Option<Arc<Member>>) -> Self {
         Self { oldest, ..self }
     }
 

@@ -11,8 +11,6 @@ use std::time::{Duration, Instant};
 use crate::config::Config;
 use crate::internal::Backoff;
 
-old_names!(sync::anti_entropy);
-
 /// The minimum delay between two anti-entropy exchanges is `push_pull_interval` divided by this number.
 const MIN_DELAY_DIVISOR: u32 = 6;
 

@@ -143,15 +143,6 @@ pub struct NoRoom(pub usize);
 
 crate::debug_as_display!(NoRoom);
 
-/// The number of bytes by which a write may grow a map.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Room {
-    /// Limits the growth of [`LwwMap::size`].
-    Size(usize),
-    /// Limits the growth of [`LwwMap::memory`].
-    Memory(usize),
-}
-
 /// The effect of [`LwwMap::apply`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Applied {
@@ -360,7 +351,7 @@ impl LwwMap {
         key: &[u8],
         value: Option<&[u8]>,
         now: u64,
-        room: Room,
+        room: usize,
     ) -> Result<(Applied, Key), NoRoom> {
         // An evicting map chooses the time itself, because its writes are evicted in the order of their
         // times.
@@ -388,28 +379,18 @@ impl LwwMap {
         }
     }
 
-    /// [Applies](Self::apply) a write, and returns whether it was stored.
-    ///
-    /// # Errors
-    /// Returns [`NoRoom`] and leaves the map unchanged if [`size`](Self::size) would grow by more than `room`
-    /// bytes.
-    pub fn merge(&mut self, write: Write, room: usize) -> Result<bool, NoRoom> {
-        let applied = self.apply(write, Room::Size(room))?;
-        Ok(!matches!(applied, Applied::Outdated | Applied::Expired))
-    }
-
     /// Stores a write unless it is outdated or expired, and returns its effect.
     ///
     /// # Errors
-    /// Returns [`NoRoom`] and leaves the map unchanged if the map would grow by more than `room`. Removing a
-    /// key that has a value never fails.
-    pub fn apply(&mut self, write: Write, room: Room) -> Result<Applied, NoRoom> {
+    /// Returns [`NoRoom`] and leaves the map unchanged if its memory would grow by more than `room` bytes.
+    /// Removing a key that has a value never fails.
+    pub fn apply(&mut self, write: Write, room: usize) -> Result<Applied, NoRoom> {
         let slot = self.entries.find(&write.key);
         self.apply_at(slot, write, room)
     }
 
     /// Implements [`Self::apply`], given the `slot` of the write's key in the table.
-    fn apply_at(&mut self, slot: Slot, write: Write, room: Room) -> Result<Applied, NoRoom> {
+    fn apply_at(&mut self, slot: Slot, write: Write, room: usize) -> Result<Applied, NoRoom> {
         let Write { key, version } = write;
         if version.time < self.expired_before {
             return Ok(Applied::Expired);
@@ -452,25 +433,15 @@ impl LwwMap {
         key: &[u8],
         current: Option<&Version>,
         version: &Version,
-        room: Room,
+        room: usize,
     ) -> Result<(), NoRoom> {
         let freed = current.map_or_else(Usage::default, |current| Usage::of(key, current));
         let added = Usage::of(key, version);
         let before = self.totals.usage;
         let after = before.minus(freed).plus(added);
 
-        let check_growth = |old_bytes: usize, new_bytes: usize, max_growth: usize| {
-            let growth = new_bytes.saturating_sub(old_bytes);
-            if growth > max_growth { Err(NoRoom(growth)) } else { Ok(()) }
-        };
-        match room {
-            Room::Size(max_growth) => check_growth(before.size, after.size, max_growth),
-            Room::Memory(max_growth) => {
-                let memory_before = before.memory(self.indexes_values);
-                let memory_after = after.memory(self.indexes_values);
-                check_growth(memory_before, memory_after, max_growth)
-            }
-        }
+        let growth = after.memory(self.indexes_values).saturating_sub(before.memory(self.indexes_values));
+        if growth > room { Err(NoRoom(growth)) } else { Ok(()) }
     }
 
     /// Adds a write to the totals and the indexes. Only the writes of an evicting map have a `rank`.

@@ -29,8 +29,6 @@ mod seeds;
 
 pub use seeds::{MAX_SEEDS, SeedIdentity, Seeds};
 
-old_names!(sync::reconnect);
-
 /// Target number of nodes that try to reconnect to any one missing member in each interval. In a large
 /// cluster with few dead members, each node skips most intervals to meet this target. Otherwise, every node
 /// would keep sending packets to a single dead host for days.

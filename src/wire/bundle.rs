@@ -14,8 +14,6 @@ use bytes::Bytes;
 
 use super::WireError;
 
-old_names!(wire::bundle);
-
 /// Maximum length of a message kind, in bytes.
 pub const MAX_KIND: usize = 64;
 

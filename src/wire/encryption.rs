@@ -45,8 +45,6 @@ mod replay;
 
 pub use replay::{ReplayWindow, WINDOW};
 
-old_names!(wire::encryption);
-
 /// Size of the encryption header that precedes an encrypted body, in bytes.
 pub const SEAL_HEAD: usize = 20;
 

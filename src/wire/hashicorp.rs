@@ -20,8 +20,6 @@ use super::native::DoesNotFit;
 use crate::membership::member::MAX_META;
 use crate::membership::{Evidence, MemberState, NodeId, PackedTags, Tags, Versions, canonical, check_name};
 
-old_names!(wire::hashicorp);
-
 pub mod encryption;
 pub mod framing;
 pub mod messages;

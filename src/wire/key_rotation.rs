@@ -8,8 +8,6 @@
 use crate::keyring::{EncryptionMode, Key, KeyId};
 use crate::membership::NodeId;
 
-old_names!(wire::key_rotation);
-
 /// Maximum size of an encoded command, in bytes.
 pub const MAX_ORDER: usize = 2048;
 

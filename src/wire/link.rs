@@ -49,8 +49,6 @@ pub use self::handshake::{
 pub use self::message_frame::{DeliveryMode, MessageFrame};
 pub use self::trace::TraceFrame;
 
-old_names!(wire::link);
-
 /// Size of a frame's length prefix, in bytes.
 pub const LENGTH: usize = 4;
 

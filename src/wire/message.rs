@@ -15,8 +15,6 @@ use crate::wire::bundle::Bundle;
 
 pub use super::bundle::MAX_KIND;
 
-old_names!(wire::message);
-
 /// A message in a packet.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Message {

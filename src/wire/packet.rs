@@ -16,8 +16,6 @@ use crate::config::{Config, ConfigError};
 use crate::keyring::{EncryptionMode, Key, KeyId};
 use crate::membership::{NodeId, Versions};
 
-old_names!(wire::packet);
-
 pub mod header;
 pub mod packing;
 

@@ -11,8 +11,6 @@ use super::WireError;
 use super::hashicorp::messages::kind;
 use super::packet::header::{Envelope, WIRE};
 
-old_names!(wire::stream);
-
 /// The response to a stream that uses an unsupported version of the wire format. It consists of an invalid
 /// length prefix and two more bytes. These bytes identify the responder's lowest and highest supported format
 /// versions. This layout is the same in all versions.

@@ -45,7 +45,7 @@ async fn a_port_in_use_prints_the_address_and_the_cause_once() {
     let addr = listener.local_addr().expect("an address");
     let cause = TcpListener::bind(addr).expect_err("the port is in use");
     assert_eq!(
-        printed(builder().bind(addr).start().await),
+        printed(builder().bind_addr(addr).start().await),
         format!("cannot bind {addr}: {cause}; choose a free port on an address of this host")
     );
 }

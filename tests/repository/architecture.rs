@@ -104,7 +104,7 @@ registry",
 };
 
 /// The files that list modules or export items from any layer, and the unit tests.
-const UNORDERED: [&str; 7] = ["lib", "mod", "compat", "internal", "prelude", "released", "tests"];
+const UNORDERED: [&str; 6] = ["lib", "mod", "internal", "prelude", "released", "tests"];
 
 impl Layers {
     fn row(&self, module: &str) -> Option<usize> {

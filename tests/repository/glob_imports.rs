@@ -36,12 +36,8 @@ pub mod whole_root {
         }
     }
 
-    /// Uses items that the root lists, and items whose paths it only keeps.
-    pub fn greet(
-        _: messages::Greeting,
-        node: &Cluster,
-        _: (Keyring, Metrics, Subscribe, Name, RestartPolicy),
-    ) {
+    /// Uses an item whose page is in the root, and one whose page is in a module.
+    pub fn greet(_: messages::Greeting, node: &Cluster, _: Keyring) {
         info!(members = node.view().alive_count());
     }
 }

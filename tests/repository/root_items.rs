@@ -13,16 +13,27 @@ PeerMessage Peer Sent Request Select BroadcastSent Address Exposed Remote handle
 SharedMap SharedSet SharedCell SharedCounter MapOptions Json
 StartError EnvError ConfigError AddressError ShutdownError SendError AskError NotSent Cause ShareError Stopped";
 
+/// The documented examples import these items from the root, although their pages are in modules.
+const ITEMS_OF_EXAMPLES: &str = "\
+DnsResolver Tls KeyError Keyring Broadcast Export Merge Sender SharedState SystemResolver MessageType Receiver from_bytes
+to_bytes MapEvent SharedValue IncomingTrace SpanRelation TraceContext TraceHook TracedAddr";
+
 const REEXPORTED_MODULES: [&str; 4] = ["config", "discover", "store", "tls"];
 
 #[test]
 fn root_lists_only_the_usual_items() {
-    let visible = ROOT.replace("#[doc(hidden)]\npub use ", "");
     let mut listed = BTreeSet::new();
-    for rest in visible.split("\npub use ").skip(1) {
+    for rest in ROOT.split("\npub use ").skip(1) {
         let (path, _) = rest.split_once(';').unwrap();
-        let (_, names) = path.rsplit_once("::").unwrap();
-        listed.extend(names.split(['{', '}', ',', ' ', '\n']).filter(|name| !name.is_empty()));
+        let words = path.split(['{', '}', ',', ' ', '\n']);
+        listed.extend(words.filter_map(|word| word.rsplit("::").next()).filter(|name| !name.is_empty()));
     }
-    assert_eq!(listed, ITEMS.split_whitespace().chain(REEXPORTED_MODULES).collect());
+    assert_eq!(
+        listed,
+        ITEMS
+            .split_whitespace()
+            .chain(ITEMS_OF_EXAMPLES.split_whitespace())
+            .chain(REEXPORTED_MODULES)
+            .collect()
+    );
 }

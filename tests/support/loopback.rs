@@ -46,7 +46,7 @@ pub fn patient() -> Config {
 
 /// Returns a builder for a node on a free loopback port, with the [`patient`] settings.
 pub fn local(name: &str) -> ClusterBuilder {
-    Cluster::builder(name).config(patient()).bind((Ipv4Addr::LOCALHOST, 0).into())
+    Cluster::builder(name).config(patient()).bind_addr((Ipv4Addr::LOCALHOST, 0))
 }
 
 /// Starts a node.

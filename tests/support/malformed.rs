@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::ops::Range;
 
-use actix_memberlist::{Cluster, Evidence, NodeId, Versions};
+use actix_memberlist::member_info::{Evidence, Versions};
+use actix_memberlist::{Cluster, NodeId};
 use bytes::Bytes;
 use memberlist_protocol::membership::member::{MAX_META, MAX_NAME};
 use memberlist_protocol::membership::{PackedTags, Tags};

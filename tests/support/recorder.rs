@@ -5,7 +5,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult, WrapFuture};
-use actix_memberlist::{Cluster, NodeEvent, UserBytes};
+use actix_memberlist::delegate_hooks::UserBytes;
+use actix_memberlist::{Cluster, NodeEvent};
 use tokio::sync::mpsc::{self, UnboundedReceiver};
 use tokio::time::sleep;
 

@@ -106,11 +106,11 @@ impl World {
     pub fn renamed(&self, i: usize, name: &str) -> ClusterBuilder {
         Cluster::builder(name)
             .config(self.config.clone())
-            .bind(addr(i))
+            .bind_addr(addr(i))
             .plaintext()
             .network(self.network.clone())
             .arbiter(Arbiter::current())
-            .seed(self.seed.wrapping_mul(1000).wrapping_add(i as u64))
+            .rng_seed(self.seed.wrapping_mul(1000).wrapping_add(i as u64))
             .trace(self.trace.clone())
     }
 

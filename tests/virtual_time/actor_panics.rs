@@ -12,14 +12,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::{Actor, Context, Handler, Message as ActixMessage, MessageResult};
-use actix_memberlist::internal::LocalCopy;
+use actix_memberlist::cluster_keys::EncryptionMode;
+use actix_memberlist::delegate_hooks::{Admit, Pinged, UserBytes};
+use actix_memberlist::internal::{LocalCopy, refresh};
+use actix_memberlist::member_info::Evidence;
 use actix_memberlist::network::memory::Link;
 use actix_memberlist::network::{Endpoint, Network};
+use actix_memberlist::supervisor::RestartPolicy;
 use actix_memberlist::testing::{Pair, Strikes};
 use actix_memberlist::{
-    Admit, Broadcast, Cluster, ClusterBuilder, Config, EncryptionMode, Evidence, Export, Key, MapOptions,
-    Member, MemberEvent, Merge, NodeEvent, NodeId, PeerMessage, Pinged, Replay, RestartPolicy, SharedState,
-    Until, UserBytes,
+    Broadcast, Cluster, ClusterBuilder, Config, Export, Key, MapOptions, Member, MemberEvent, Merge,
+    NodeEvent, NodeId, PeerMessage, Replay, SharedState, Until,
 };
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -130,7 +133,7 @@ fn key() -> Key {
 
 /// Configures the cluster key and the RNG seed. Each start needs a distinct seed to become a new instance.
 fn encrypted(builder: ClusterBuilder, seed: u64) -> ClusterBuilder {
-    builder.key(key()).seed(seed)
+    builder.key(key()).rng_seed(seed)
 }
 
 /// Encodes a message that lists broadcast IDs. The arguments are the sender, the IDs and the size limit in
@@ -492,7 +495,7 @@ impl Fixture {
         assert!(report.confirmed.len() == 1 && other.contains_key(&key), "{report:?}");
 
         sleep(ms(500)).await;
-        let report = with_timeout("refresh", target_map.refresh(secs(5))).await?;
+        let report = with_timeout("refresh", refresh(&target_map, secs(5))).await?;
         assert!(report.is_complete() && report.confirmed.len() == 1, "{report:?}");
         let found = with_timeout("look_up", LocalCopy::of_map(&target_map).look_up(Vec::new())).await?;
         assert_eq!(found, Some(Vec::new()));
@@ -549,7 +552,7 @@ async fn chaos(seed: u64, panics: usize, restarts: RestartPolicy) -> Result<(), 
         () = fixture.churn() => unreachable!("churn never ends"),
         done = strikes => done?,
     }
-    with_timeout("open", fixture.target().shared_counter("count"))
+    with_timeout("open", fixture.target().shared_counter_with("count", MapOptions::new()))
         .await?
         .map_err(|error| error.to_string())?;
 

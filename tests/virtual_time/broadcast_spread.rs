@@ -9,8 +9,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant as Clock};
 
+use actix_memberlist::delegate_hooks::UserBytes;
 use actix_memberlist::network::memory::Link;
-use actix_memberlist::{Broadcast, Cluster, Config, Until, UserBytes};
+use actix_memberlist::{Broadcast, Cluster, Config, Until};
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
 use memberlist_tests::campaign::seeds;

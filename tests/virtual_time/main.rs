@@ -22,8 +22,6 @@ mod deploys;
 #[cfg(feature = "full")]
 mod gateway;
 #[cfg(feature = "full")]
-mod hidden_api;
-#[cfg(feature = "full")]
 mod idle_services;
 #[cfg(feature = "full")]
 mod joining;
@@ -35,8 +33,6 @@ mod link_faults;
 mod networks;
 #[cfg(feature = "full")]
 mod observability;
-#[cfg(feature = "full")]
-mod old_names;
 #[cfg(feature = "full")]
 mod overload;
 #[cfg(feature = "full")]

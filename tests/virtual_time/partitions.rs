@@ -7,7 +7,8 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant as RealInstant};
 
-use actix_memberlist::{Config, Member, MemberState, Metrics, Until, View};
+use actix_memberlist::metrics::Metrics;
+use actix_memberlist::{Config, Member, MemberState, Until, View};
 use memberlist_tests::campaign::{by_tier, seeds};
 use memberlist_tests::{World, addr, paused, secs};
 use rand::SeedableRng;

@@ -68,7 +68,7 @@ impl Cluster {
 /// onwards. These registrations last until the node or the actor stops.
 #[must_use = "a builder does nothing until `start` is called"]
 pub struct ClusterBuilder {
-    pub(super) plan: StartPlan,
+    pub(crate) plan: StartPlan,
     arbiter: Option<ArbiterHandle>,
 }
 
@@ -135,14 +135,6 @@ impl ClusterBuilder {
         self
     }
 
-    /// Sets the bind address from a `SocketAddr`. Prefer [`bind_addr`](Self::bind_addr), which also accepts
-    /// strings.
-    #[doc(hidden)]
-    pub fn bind(mut self, addr: SocketAddr) -> Self {
-        self.plan.bind = addr;
-        self
-    }
-
     /// Sets the local address for UDP and TCP. The default is `127.0.0.1:7946`.
     ///
     /// Accepts a `SocketAddr`, or forms such as `"10.0.0.1"`, `"0.0.0.0:7946"`, `":7946"` and
@@ -160,14 +152,6 @@ impl ClusterBuilder {
             Ok(addr) => self.plan.bind = addr,
             Err(error) => self.record_error(error),
         }
-        self
-    }
-
-    /// Sets the advertised address from a `SocketAddr`. Prefer [`advertise_addr`](Self::advertise_addr),
-    /// which also accepts strings.
-    #[doc(hidden)]
-    pub fn advertise(mut self, addr: SocketAddr) -> Self {
-        self.plan.advertise = Some(addr);
         self
     }
 
@@ -658,13 +642,6 @@ impl ClusterBuilder {
     pub fn rng_seed(mut self, seed: u64) -> Self {
         self.plan.rng_seed = Some(seed);
         self
-    }
-
-    /// Seeds the random number generator. Prefer [`rng_seed`](Self::rng_seed), because the name `seed` is
-    /// easily confused with [`seeds`](Self::seeds).
-    #[doc(hidden)]
-    pub fn seed(self, seed: u64) -> Self {
-        self.rng_seed(seed)
     }
 
     /// Injects panics at fail points, for tests. This also disables the watchdog, which does not support

@@ -1,6 +1,5 @@
 //! Builds, starts and stops a node. This is the only module that depends on all other modules.
 
-pub(crate) mod agent;
 pub(crate) mod builder;
 pub(crate) mod end;
 pub(crate) mod environment;

@@ -109,7 +109,7 @@ impl StartPlan {
     }
 
     /// Returns the errors that depend neither on each other nor on the host.
-    pub(super) fn setting_errors(&self) -> impl Iterator<Item = ConfigError> {
+    pub(crate) fn setting_errors(&self) -> impl Iterator<Item = ConfigError> {
         let results = [
             self.check_name(),
             self.check_metadata(),
@@ -145,7 +145,7 @@ impl StartPlan {
     }
 
     /// Chooses the address to advertise, and checks that the node is encrypted if other hosts can reach it.
-    pub(super) fn check_addresses(&self) -> Result<Advertised, ConfigError> {
+    pub(crate) fn check_addresses(&self) -> Result<Advertised, ConfigError> {
         let advertised = advertise::choose(self.bind, self.advertise, &self.config, || self.network.host())?;
         self.check_encryption(advertised.addr)?;
         Ok(advertised)

@@ -74,7 +74,7 @@ pub(crate) struct HandleContext {
     /// Set only in a simulation with a fixed seed.
     pub(crate) simulation_rng: Option<SimulationRng>,
     /// The node's sockets. The reference is weak, because a handle must not keep the port of a stopped node.
-    pub(super) endpoint: Weak<dyn Endpoint>,
+    pub(crate) endpoint: Weak<dyn Endpoint>,
     pub(super) detached: Arc<DetachedSubscriptions>,
     /// The actors to notify before the node leaves.
     pub(super) before_leave: Mutex<Vec<Recipient<BeforeLeave>>>,
@@ -82,7 +82,7 @@ pub(crate) struct HandleContext {
     pub(crate) inbounds: Arc<Inbounds>,
     /// The node's progress from its startup to its shutdown.
     pub(crate) life: Latest<Life>,
-    pub(super) checks: ReadinessChecks,
+    pub(crate) checks: ReadinessChecks,
     pub(crate) state_settings: StateSettings,
     /// The application's WebSockets and event streams, which a shutdown closes.
     pub(crate) client_streams: ClientStreams,

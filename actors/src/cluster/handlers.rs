@@ -39,7 +39,7 @@ impl Cluster {
     /// - A response can pass the one-way messages that its handler has sent to the caller.
     /// - A request over [`Config::max_ordered_size`](crate::Config::max_ordered_size) has no order with the messages
     ///   that are sent while it is in transit, or with the requests that are still in transit before it.
-    /// - Urgent and bulk types keep their order only within the type; see [`Lane`](crate::Lane). Casts and broadcasts
+    /// - Urgent and bulk types keep their order only within the type; see [`Lane`](crate::peer_messages::Lane). Casts and broadcasts
     ///   have none.
     ///
     /// # Backpressure

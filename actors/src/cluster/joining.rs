@@ -23,7 +23,7 @@ impl Cluster {
     /// checked. The default port is this node's port, or 7946 if the operating system chose this node's port.
     /// One string may contain several seeds, separated by commas or spaces.
     ///
-    /// The node's [`Resolver`](crate::Resolver) may use up to three quarters of
+    /// The node's [`Resolver`](crate::discover::Resolver) may use up to three quarters of
     /// [`Config::join_timeout`](crate::Config::join_timeout) to resolve names. All IPv4 and IPv6 addresses of
     /// a name are tried, up to 64 chosen at random.
     ///
@@ -44,20 +44,6 @@ impl Cluster {
     /// Returns a [`JoinError`] if no seed was reached. The error lists each seed and why it failed.
     pub async fn join(&self, seeds: &[&str]) -> Result<Joined, JoinError> {
         let seeds = seeds.iter().map(|seed| (*seed).to_owned()).collect();
-        self.node().join(seeds).await
-    }
-
-    /// Joins a cluster through seeds from any iterator of strings. Prefer [`join`](Cluster::join) or
-    /// [`ClusterBuilder::seeds`](crate::ClusterBuilder::seeds).
-    ///
-    /// # Errors
-    /// Returns the same errors as [`join`](Cluster::join).
-    #[doc(hidden)]
-    pub async fn join_seeds(
-        &self,
-        seeds: impl IntoIterator<Item: Into<String>>,
-    ) -> Result<Joined, JoinError> {
-        let seeds = seeds.into_iter().map(Into::into).collect();
         self.node().join(seeds).await
     }
 

@@ -74,7 +74,7 @@ impl Cluster {
     /// Enables encryption in a running, unencrypted cluster.
     ///
     /// Every node must already have this node's primary key. Starting from
-    /// [`Off`](crate::EncryptionMode::Off), all nodes first encrypt outgoing traffic, and then require
+    /// [`Off`](crate::cluster_keys::EncryptionMode::Off), all nodes first encrypt outgoing traffic, and then require
     /// incoming traffic to be encrypted. Nodes that are already in a stricter mode keep that mode.
     ///
     /// The steps are coordinated as in [`Keyring::rotate_cluster`], except that nodes which join later do not

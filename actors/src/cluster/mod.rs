@@ -32,12 +32,9 @@ mod events;
 pub(crate) mod fanout;
 pub(crate) mod handle;
 mod handlers;
-mod hooks;
-pub(crate) mod join_hooks;
 mod joining;
 pub(crate) mod key_rotation;
 pub(crate) mod leave;
-pub(crate) mod library_handlers;
 mod life;
 pub(crate) mod member_states;
 pub(crate) mod node_actor;
@@ -226,29 +223,6 @@ impl Cluster {
         self.node().core.view()
     }
 
-    /// Returns whether this node is the [oldest](View::oldest) member, has joined, and [is in contact with
-    /// its peers](Self::is_in_touch).
-    ///
-    /// To run work on one node, prefer a scheduled job or `Services::while_claimed` from
-    /// `actix-memberlist-services`. Use fenced placement (`fenced`) if two concurrent runs would cause
-    /// harm.
-    ///
-    /// This is best-effort leader election. Call this method immediately before each task that only the
-    /// leader should run, and note these limits:
-    ///
-    /// - Two nodes may both be the leader while membership updates propagate, and a running task is not
-    ///   interrupted.
-    /// - During a partition, each side has a leader. To prevent that, also require that [`View::alive_count`]
-    ///   is a majority of all nodes.
-    /// - After a process pause, this returns `false` until peers have responded and still list this node as a
-    ///   member. A pause is not detected if `probe_interval` is 0, or if the host's clocks were also stopped.
-    #[doc(hidden)]
-    pub fn is_oldest(&self) -> bool {
-        let view = self.view();
-        let is_oldest_in_view = view.oldest().is_some_and(|oldest| oldest.id == view.local().id);
-        is_oldest_in_view && self.join_state().is_ready() && self.is_in_touch()
-    }
-
     /// Returns whether this node is in contact with its peers. The node is in contact if a recent response
     /// from a peer shows that the node has not been declared dead. Always returns `true` if there are no
     /// other members.
@@ -258,7 +232,7 @@ impl Cluster {
     /// `probe_interval` is 0, or if the host's clocks were also stopped.
     pub fn is_in_touch(&self) -> bool {
         let core = &self.node().core;
-        let alive_count = self.with_view(View::alive_count);
+        let alive_count = core.view.borrow().alive_count();
         let is_alone = alive_count == 1;
         let is_probing_off = core.config.probe_interval.is_zero();
         is_alone || is_probing_off || core.contact.is_recent(&core.config, alive_count)
@@ -361,7 +335,7 @@ impl Cluster {
 
     /// Marks a dead member as permanently left.
     ///
-    /// All nodes then list the member as left, with [`Evidence::ForceLeave`](crate::Evidence::ForceLeave),
+    /// All nodes then list the member as left, with [`Evidence::ForceLeave`](crate::member_info::Evidence::ForceLeave),
     /// and its name may be reused at any address. The call also succeeds for:
     ///
     /// - a member that has already left, which is then removed from this node's

@@ -209,7 +209,6 @@ impl<M: PeerMessage<Result: NoResult>> Message for BroadcastMessage<M> {
 pub struct Shutdown;
 
 /// The response to a registration. Without a response channel, it detaches the guard, which would otherwise be dropped.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct SubscriptionResponse(Result<Subscription, Stopped>);
 

@@ -157,7 +157,7 @@ pub fn peek_eligibility(cluster: &Cluster) -> Eligibility {
         Eligibility::Starting
     } else if life.phase.is_ending() {
         Eligibility::Stopping
-    } else if cluster.with_view(|view| view.local().tags().contains_key(DRAIN_TAG)) {
+    } else if cluster.node().core.view.borrow().local().tags().contains_key(DRAIN_TAG) {
         Eligibility::Drained
     } else {
         Eligibility::Eligible
@@ -190,7 +190,7 @@ fn start_polling(cluster: &Cluster) {
     // In a test with a paused clock, the poller runs on the node's thread, because another thread would not share that
     // clock.
     if cluster.node().network_kind.is_clock_paused() {
-        let _ = cluster.spawn(poller.run());
+        let _ = cluster.node().spawn(poller.run());
         return;
     }
 

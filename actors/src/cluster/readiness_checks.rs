@@ -77,7 +77,7 @@ impl ReadinessChecks {
     }
 
     /// Returns whether a pending check keeps the replica from getting work.
-    pub(super) fn are_blocking_work(&self) -> bool {
+    pub(crate) fn are_blocking_work(&self) -> bool {
         lock(&self.pending).iter().any(|check| CheckStage::of(check) == CheckStage::BeforeWork)
     }
 

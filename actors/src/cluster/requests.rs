@@ -26,7 +26,7 @@ impl HandleContext {
     }
 
     /// Spawns a task on the node's thread. The task is cancelled when the node stops.
-    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> Result<(), Stopped> {
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> Result<(), Stopped> {
         let message = ToDelegates::Work(Box::pin(task));
         self.shared.mailboxes.delegates.push_unbounded(message).map_err(|_| Stopped)
     }

@@ -23,10 +23,11 @@ impl Cluster {
     /// Returns a handle to the member instance identified by `id`. Returns `None` if that instance is neither
     /// alive nor suspect, or if `id` identifies this node.
     pub fn peer(&self, id: &NodeId) -> Option<Peer> {
-        let is_peer = self.with_view(|view| {
-            let Some(member) = view.get(id.name()) else { return false };
+        let is_peer = {
+            let view = self.node().core.view.borrow();
+            let member = view.get(id.name())?;
             member.id == *id && member.state.is_present() && view.local().id != *id
-        });
+        };
         is_peer.then(|| Peer::new(id.clone(), self.node().messaging.clone()))
     }
 
@@ -36,8 +37,8 @@ impl Cluster {
     /// Messages go to the local handlers without a network connection. Ordering, delivery results and
     /// backpressure are the same as for a remote peer.
     pub fn loopback(&self) -> Peer {
-        let local_id = self.with_view(|view| view.local().id.clone());
-        Peer::new(local_id, self.node().messaging.clone()).at(DEFAULT_HANDLER)
+        let local_id = self.node().core.view.borrow().local().id.clone();
+        Peer::new(local_id, self.node().messaging.clone()).into_numbered(DEFAULT_HANDLER)
     }
 
     /// Returns a handle to every other member that is alive or suspect.

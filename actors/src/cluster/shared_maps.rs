@@ -71,7 +71,7 @@ impl Cluster {
 
         // Remove the readiness check from the options, because all calls that open one map must have equal options.
         let has_check = std::mem::take(&mut options.has_readiness_check);
-        let open = self.open_map(name, Some(options));
+        let open = self.open_map(name, options);
         if !has_check {
             return open.await;
         }
@@ -127,65 +127,10 @@ impl Cluster {
         SharedCounter::new(map)
     }
 
-    /// Opens a replicated map without options. If the map is already open on this node, returns that map with
-    /// its existing options.
-    ///
-    /// Use this in tests, or to get another handle to an open map. Otherwise, use
-    /// [`shared_map_with`](Self::shared_map_with). Values opened without options share one size limit,
-    /// [`Config::max_shared_state`](crate::Config::max_shared_state). If another node has such a value open
-    /// with incompatible types, this node only logs a warning.
-    ///
-    /// `max_shared_state` is 8 MiB by default. The size of an entry is the size of its key and value, plus 16
-    /// bytes. Writes from peers are accepted up to twice the limit.
-    ///
-    /// # Errors
-    /// Returns the errors of [`shared_map_with`](Self::shared_map_with) that do not concern options.
-    #[doc(hidden)]
-    pub async fn shared_map<K: Shareable, V: Shareable>(
-        &self,
-        name: &str,
-    ) -> Result<SharedMap<K, V>, ShareError> {
-        self.open_map(name, None).await
-    }
-
-    /// Opens a replicated set without options; see [`shared_map`](Self::shared_map).
-    ///
-    /// Use this in tests, and [`shared_set_with`](Self::shared_set_with) in a service.
-    ///
-    /// # Errors
-    /// Returns the same errors as [`shared_map`](Self::shared_map).
-    #[doc(hidden)]
-    pub async fn shared_set<T: Shareable>(&self, name: &str) -> Result<SharedSet<T>, ShareError> {
-        self.shared_map(name).await.map(|map| SharedSet { map })
-    }
-
-    /// Opens a replicated single value without options; see [`shared_map`](Self::shared_map).
-    ///
-    /// Use this in tests, and [`shared_cell_with`](Self::shared_cell_with) in a service.
-    ///
-    /// # Errors
-    /// Returns the same errors as [`shared_map`](Self::shared_map).
-    #[doc(hidden)]
-    pub async fn shared_cell<T: Shareable>(&self, name: &str) -> Result<SharedCell<T>, ShareError> {
-        self.shared_map(name).await.map(|map| SharedCell { map })
-    }
-
-    /// Opens a replicated counter without options; see [`shared_map`](Self::shared_map).
-    ///
-    /// Use this in tests, and [`shared_counter_with`](Self::shared_counter_with) in a service.
-    ///
-    /// # Errors
-    /// Returns the same errors as [`shared_map`](Self::shared_map).
-    #[doc(hidden)]
-    pub async fn shared_counter(&self, name: &str) -> Result<SharedCounter, ShareError> {
-        let map = self.shared_map(name).await?;
-        SharedCounter::new(map)
-    }
-
     async fn open_map<K: Shareable, V: Shareable>(
         &self,
         name: &str,
-        options: Option<MapOptions>,
+        options: MapOptions,
     ) -> Result<SharedMap<K, V>, ShareError> {
         let node = self.node();
         // Replication needs typed messages such as `Greet`, so this fails with HashiCorp's wire protocol.

@@ -101,7 +101,7 @@ impl PeerFile {
             let file = logs::text(store.place());
             let error = logs::text(error);
             tracing::warn!(
-                name: crate::LogCause::PeerFile.event_name(),
+                name: crate::runtime::logs::LogCause::PeerFile.event_name(),
                 %node, %file, trouble = %error,
                 "cannot read the peer file; members that failed before this start are forgotten"
             );

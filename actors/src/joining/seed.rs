@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use memberlist_protocol::config::address;
 use memberlist_protocol::config::address::{Address, Host};
+use memberlist_protocol::internal::is_service;
 use memberlist_protocol::membership::Name;
 
 use crate::public_types::JoinError;
@@ -41,7 +42,7 @@ pub(crate) fn parse(seed: &str, default_port: u16) -> Result<Seed, JoinError> {
 /// Returns false for a DNS service name, because SRV records supply the ports.
 pub(crate) fn lacks_port(seed: &str) -> bool {
     let Ok(address::Seed(Address { host, port })) = seed.parse() else { return false };
-    let is_service = matches!(host, Host::Name(name) if address::is_service(&name));
+    let is_service = matches!(host, Host::Name(name) if is_service(&name));
     port.is_none() && !is_service
 }
 

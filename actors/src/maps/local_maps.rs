@@ -49,24 +49,17 @@ impl Drop for WritesRefused<'_> {
 
 impl LocalMaps {
     pub(crate) fn new(node: Arc<MessagingContext>, clock: Arc<dyn Network>) -> Self {
-        let common = Common {
-            node,
-            clock,
-            pooled_bytes: 0.into(),
-            pooled_tombstones: 0.into(),
-            leaves_in_progress: 0.into(),
-            is_shutting_down: false.into(),
-        };
+        let common = Common { node, clock, leaves_in_progress: 0.into(), is_shutting_down: false.into() };
         Self { common: Arc::new(common), by_name: Mutex::default() }
     }
 
-    /// Opens the named map. If the map is already open, returns the existing copy. In that case, any given
+    /// Opens the named map. If the map is already open, returns the existing copy. In that case, the
     /// `options` must equal the options of that copy.
     pub(crate) async fn open(
         &self,
         name: &str,
         types: Schema,
-        options: Option<MapOptions>,
+        options: MapOptions,
     ) -> Result<Arc<LocalMap>, ShareError> {
         if name.is_empty() || name.len() > MAX_NAME_LEN {
             return Err(ShareError::Name { len: name.len(), max: MAX_NAME_LEN });
@@ -76,7 +69,7 @@ impl LocalMaps {
         tokio::select! {
             biased;
             _ = closing.until(|closing| *closing) => Err(SendError::Stopped.into()),
-            opened = self.wait_until_open(name, &types, options.as_ref()) => opened,
+            opened = self.wait_until_open(name, &types, &options) => opened,
         }
     }
 
@@ -84,7 +77,7 @@ impl LocalMaps {
         &self,
         name: &str,
         types: &Schema,
-        options: Option<&MapOptions>,
+        options: &MapOptions,
     ) -> Result<Arc<LocalMap>, ShareError> {
         loop {
             let local_map = self.find_or_add(name, types, options)?;
@@ -98,7 +91,7 @@ impl LocalMaps {
             if local_map.types != *types {
                 return Err(ShareError::Taken);
             }
-            if options.is_some_and(|options| *options != local_map.options) {
+            if *options != local_map.options {
                 return Err(ShareError::Options(
                     "the name is already open on this node with different options",
                 ));
@@ -118,7 +111,7 @@ impl LocalMaps {
         &self,
         name: &str,
         types: &Schema,
-        options: Option<&MapOptions>,
+        options: &MapOptions,
     ) -> Result<Arc<LocalMap>, ShareError> {
         let mut by_name = lock(&self.by_name);
         if let Some(local_map) = by_name.get(name) {
@@ -128,8 +121,7 @@ impl LocalMaps {
             return Err(ShareError::TooMany(MAX_MAPS));
         }
 
-        let options = options.cloned().unwrap_or_else(MapOptions::pooled);
-        let local_map = Arc::new(LocalMap::new(self.common.clone(), name, types.clone(), options));
+        let local_map = Arc::new(LocalMap::new(self.common.clone(), name, types.clone(), options.clone()));
         by_name.insert(local_map.name.clone(), local_map.clone());
         local_map.schedule();
         Ok(local_map)

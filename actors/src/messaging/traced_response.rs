@@ -11,7 +11,6 @@ use tracing::{Instrument, Span};
 
 /// Wraps a `ResponseFuture` or a `ResponseActFuture` so that `span` is the current span whenever the future
 /// is polled. Other response types are left unchanged, because actix does not expose their futures.
-#[doc(hidden)]
 pub fn instrument_response<A, M>(response: &mut A::Result, span: &Span)
 where
     A: Handler<M>,

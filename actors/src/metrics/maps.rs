@@ -11,14 +11,11 @@ pub struct MapMetrics {
     pub entries: u64,
     /// The number of removed keys that this node's copy still remembers.
     pub tombstones: u64,
-    /// The size of the entries and tombstones, in bytes.
+    /// The memory of the entries, tombstones and indexes, in bytes.
     pub bytes: u64,
-    /// The size limit that applies to `budget_used`, in bytes. This is the map's own `max_bytes` option. If
-    /// the map was opened without options, it is
-    /// [`Config::max_shared_state`](crate::Config::max_shared_state).
+    /// The size limit that applies to `budget_used`, in bytes. This is the map's `max_bytes` option.
     pub budget: u64,
-    /// The number of bytes of `budget` that are in use. This equals `bytes` if the map has its own budget.
-    /// Otherwise it is the total size of all maps that share `max_shared_state`. For the sessions of a session
+    /// The number of bytes of `budget` that are in use. This equals `bytes`, but for the sessions of a session
     /// store, it excludes the entries that are evicted first.
     pub budget_used: u64,
     /// The number of other members that are known to have the map open.

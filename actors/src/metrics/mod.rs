@@ -16,21 +16,15 @@ use crate::metrics::actor_names::{
 
 mod accusers;
 pub(crate) mod actor_names;
-#[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
-mod facade;
 mod histogram;
 mod lanes;
 mod maps;
 mod reasons;
-#[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
-mod reporter;
 mod samples;
 mod services;
 mod stalls;
 mod table;
 pub(crate) mod topics;
-#[cfg(feature = "metrics")]
-mod v0_24;
 #[cfg(feature = "metrics-0_25")]
 pub mod v0_25;
 
@@ -46,8 +40,6 @@ pub use services::{JobMetrics, KeyedMetrics, RateLimitMetrics, ScheduleMetrics};
 pub(crate) use table::Counters;
 pub use table::{Metrics, TABLE};
 pub use topics::{RegistryMetrics, TopicMetrics};
-#[cfg(feature = "metrics")]
-pub use v0_24::Reporter;
 
 /// The actors whose restarts are counted.
 const ACTORS: [&str; 9] = [STATE, QUEUE, DETECTOR, TRANSPORT, DELEGATES, REPLICATOR, LINK, NODE, BACKGROUND];
@@ -189,7 +181,7 @@ pub struct InboxMetrics {
 #[cfg(test)]
 mod tests {
     use super::reasons::REASON_COUNT;
-    use memberlist_protocol::detector::probe::Unheard;
+    use memberlist_protocol::detector::probe::ProbeDropReason;
     use memberlist_protocol::membership::table::UpdateDropReason;
     use memberlist_protocol::wire::WireError;
 
@@ -204,7 +196,7 @@ mod tests {
         for ignored in UpdateDropReason::ALL {
             counters.count_drop(ignored);
         }
-        for unheard in Unheard::ALL {
+        for unheard in ProbeDropReason::ALL {
             counters.count_drop(unheard);
         }
         for reason in DropReason::ALL {

@@ -4,7 +4,7 @@
 //! To add a reason, add a row here. Reasons that are defined in the protocol crate are listed in that crate
 //! instead.
 
-use memberlist_protocol::detector::probe::Unheard;
+use memberlist_protocol::detector::probe::ProbeDropReason;
 use memberlist_protocol::membership::table::UpdateDropReason;
 use memberlist_protocol::wire::WireError;
 use memberlist_protocol::wire::state::Refusal;
@@ -174,7 +174,7 @@ impl DropReason {
 ///
 /// 1. [`WireError`]: a packet or stream could not be decoded.
 /// 2. [`UpdateDropReason`]: a membership update was ignored.
-/// 3. [`Unheard`]: a probe message was ignored.
+/// 3. [`ProbeDropReason`]: a probe message was ignored.
 /// 4. [`DropReason`]: all other reasons.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reason {
@@ -183,7 +183,7 @@ pub(crate) struct Reason {
 
 const FIRST_UPDATE_INDEX: usize = WireError::ALL.len();
 const FIRST_PROBE_INDEX: usize = FIRST_UPDATE_INDEX + UpdateDropReason::ALL.len();
-const FIRST_OTHER_INDEX: usize = FIRST_PROBE_INDEX + Unheard::ALL.len();
+const FIRST_OTHER_INDEX: usize = FIRST_PROBE_INDEX + ProbeDropReason::ALL.len();
 pub(crate) const REASON_COUNT: usize = FIRST_OTHER_INDEX + DropReason::LABELS.len();
 
 impl From<WireError> for Reason {
@@ -198,9 +198,9 @@ impl From<UpdateDropReason> for Reason {
     }
 }
 
-impl From<Unheard> for Reason {
-    fn from(reason: Unheard) -> Self {
-        Self { index: FIRST_PROBE_INDEX + index_of(&Unheard::ALL, reason) }
+impl From<ProbeDropReason> for Reason {
+    fn from(reason: ProbeDropReason) -> Self {
+        Self { index: FIRST_PROBE_INDEX + index_of(&ProbeDropReason::ALL, reason) }
     }
 }
 
@@ -216,7 +216,8 @@ impl Reason {
         let wire = WireError::ALL.iter().map(|error| DropLabels { queue: "wire", reason: error.name() });
         let updates =
             UpdateDropReason::ALL.iter().map(|reason| DropLabels { queue: "members", reason: reason.name() });
-        let probes = Unheard::ALL.iter().map(|reason| DropLabels { queue: "probes", reason: reason.name() });
+        let probes =
+            ProbeDropReason::ALL.iter().map(|reason| DropLabels { queue: "probes", reason: reason.name() });
         let others = DropReason::LABELS.iter().copied();
         wire.chain(updates).chain(probes).chain(others)
     }

@@ -326,7 +326,6 @@ pub trait Endpoint: Send + Sync + 'static {
     }
 
     /// Opens a stream without further setup, such as a TLS handshake, to test whether the port is reachable.
-    #[doc(hidden)]
     fn dial_without_handshake(&self, to: SocketAddr) -> Dialing {
         self.dial(to)
     }

@@ -41,7 +41,7 @@ pub enum Admit {
 }
 
 /// Asks a [`SharedState`] actor for its state, at each push/pull. If the actor does not respond or its state
-/// is empty, the state is not sent to the peer. Prefer [`Shared`](crate::Shared).
+/// is empty, the state is not sent to the peer. Prefer [`Shared`](crate::shared_values::Shared).
 #[derive(Message, Clone, Copy, Debug, PartialEq, Eq)]
 #[rtype(result = "Bytes")]
 pub struct Export {
@@ -49,7 +49,7 @@ pub struct Export {
     pub joining: bool,
 }
 
-/// Delivers a peer's state to a [`SharedState`] actor. Prefer [`Shared`](crate::Shared).
+/// Delivers a peer's state to a [`SharedState`] actor. Prefer [`Shared`](crate::shared_values::Shared).
 ///
 /// States arrive repeatedly and in any order, so merging must be commutative, associative and idempotent.
 #[derive(Message, Clone, Debug)]
@@ -66,7 +66,7 @@ pub struct Merge {
 /// An actor whose state is exchanged with peers at each join, and about once per
 /// [`Config::push_pull_interval`](crate::Config::push_pull_interval).
 ///
-/// Prefer a [`SharedMap`](crate::SharedMap), or [`Shared`](crate::Shared) for a custom CRDT.
+/// Prefer a [`SharedMap`](crate::SharedMap), or [`Shared`](crate::shared_values::Shared) for a custom CRDT.
 ///
 /// ```
 /// use actix::prelude::*;

@@ -24,15 +24,13 @@ pub enum StartError {
         file: String,
         /// A description of why the file cannot be used, and a suggested fix. It never contains a key.
         why: String,
+        /// The I/O error, if the file could not be read or written. `why` includes its message.
+        source: Option<io::Error>,
     },
     /// The address could not be bound.
     #[error("cannot bind {0}: {1}; choose a free port on an address of this host")]
     Bind(SocketAddr, #[source] io::Error),
-    /// Never returned, because starting a node does not require an actix system.
-    #[doc(hidden)]
-    #[error("no actix system runs on this thread")]
-    NoSystem,
-    /// A [`Shared`](crate::Shared) value cannot be replicated. Contains the value's key and the cause.
+    /// A [`Shared`](crate::shared_values::Shared) value cannot be replicated. Contains the value's key and the cause.
     #[error("cannot share {0:?}: {1}")]
     Share(&'static str, #[source] ShareError),
     /// An actor that was registered on the builder has stopped. Contains a description of what the actor was
@@ -122,7 +120,7 @@ pub enum JoinError {
     #[error("the node has stopped")]
     Stopped,
     /// The peer admits this node, but was never ready, and one of its own seeds refuses it. This error occurs only in
-    /// [`JoinState::Alone`](crate::JoinState::Alone).
+    /// [`JoinState::Alone`](crate::discover::JoinState::Alone).
     #[error("a seed refuses this peer; see the log of that peer")]
     PeerIsRefused,
     /// The join was waiting for a leave to end when a further leave or a shutdown began.
@@ -266,7 +264,7 @@ impl From<TooLarge> for SendError {
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ShareError {
-    /// A [`Shared`](crate::Shared) value could exceed its size limit, or a single map entry is too large.
+    /// A [`Shared`](crate::shared_values::Shared) value could exceed its size limit, or a single map entry is too large.
     #[error("the shared value or its entry is too large: up to {len} bytes (max {max})")]
     TooLarge {
         /// An upper bound on the size after the change, in bytes.
@@ -274,11 +272,10 @@ pub enum ShareError {
         /// The limit, in bytes.
         max: usize,
     },
-    /// The write would exceed the map's [size limit](crate::MapOptions::max_bytes). For a map without
-    /// options, the limit is [`Config::max_shared_state`](crate::Config::max_shared_state).
+    /// The write would exceed the map's [size limit](crate::MapOptions::max_bytes).
     #[error(
         "the shared value is full: its budget is {max} bytes, and {tombstones} removed keys count until their \
-         tombstones expire; set a TTL, or raise max_bytes (max_shared_state for a value without options)"
+         tombstones expire; set a TTL, or raise max_bytes"
     )]
     Full {
         /// The limit, in bytes.
@@ -306,7 +303,7 @@ pub enum ShareError {
         "this value is already shared, or its name is in use with other types or options; use another name"
     )]
     Taken,
-    /// The value was changed from inside [`Shared::read`](crate::Shared::read), which would deadlock.
+    /// The value was changed from inside [`Shared::read`](crate::shared_values::Shared::read), which would deadlock.
     #[error("cannot change a shared value from inside `read`")]
     Reading,
     /// The thread that merges changes could not be started.
@@ -460,7 +457,7 @@ pub enum Cause {
     /// | `send`, `ask`, `ask_all`, `upload`, messages to the local node, registered actors | The call fails with `NotSent::Never(Undecodable)`. |
     /// | `send_all`, a `Recipient` for a peer or a name | The sender also logs the mismatch. |
     /// | Topics, including retained messages | The publisher gets `Never(Undecodable)`, and subscribers get `Missed`. |
-    /// | Shared maps, sets, cells and counters | Opening with options fails. Without options, the copies do not sync. |
+    /// | Shared maps, sets, cells and counters | Opening fails. With `allow_other_types`, the copies do not sync. |
     /// | `cast` | The sender is not notified. |
     /// | `broadcast` | Only a large broadcast fails with `Never(Undecodable)`. |
     /// | `Shared<T>` | The value is not merged. |

@@ -86,7 +86,7 @@ pub enum MemberEvent {
         /// Who initiated the leave: the member itself, or an operator ([`Evidence::ForceLeave`]). The
         /// initiator is unknown if this node learned of the leave through a push/pull.
         ///
-        /// [`Evidence::ForceLeave`]: crate::Evidence::ForceLeave
+        /// [`Evidence::ForceLeave`]: crate::member_info::Evidence::ForceLeave
         why: Accusation,
     },
     /// A member has been declared dead.
@@ -109,7 +109,7 @@ pub enum MemberEvent {
     /// A node at a different address uses the name of an existing member. That node is not admitted.
     ///
     /// The node that detects the conflict reports it. Refused joins are reported at most once per second for
-    /// each name. The caller of the refused join gets [`Refusal::NameTaken`](crate::Refusal::NameTaken).
+    /// each name. The caller of the refused join gets [`Refusal::NameTaken`](crate::discover::Refusal::NameTaken).
     #[doc(alias = "ConflictDelegate", alias = "NotifyConflict")]
     Conflict {
         /// The sequence number of the event.

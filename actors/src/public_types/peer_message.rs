@@ -105,13 +105,13 @@ pub trait PeerMessage:
     /// without a new version.
     const IS_JSON: bool = false;
 
-    /// Whether this type is an envelope. An envelope is a message that only wraps an already encoded payload.
-    /// The envelope's result type wraps an encoded response in the same way.
+    /// Whether this type is an envelope, such as the request to a keyed actor. Applications keep the default.
+    ///
+    /// An envelope only wraps an already encoded payload, and its result wraps an encoded response.
     ///
     /// The last field of an envelope, and of its result, is an `Option` that is always `None`. That field
     /// exists only to declare the payload's type. Peers check the payload types for compatibility as if the
     /// payloads were sent directly.
-    #[doc(hidden)]
     const IS_ENVELOPE: bool = false;
 }
 

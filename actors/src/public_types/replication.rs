@@ -83,7 +83,7 @@ pub enum MissingReason {
     #[error("no confirmation in time")]
     Timeout,
     /// The peer's copy of the shared value has reached its size limit.
-    #[error("the receiving copy is full: raise max_bytes or max_shared_state")]
+    #[error("the receiving copy is full: raise max_bytes")]
     Full,
     /// An entry exceeds the maximum size that the peer accepts.
     #[error("an entry exceeds 1 MiB or the receiver's max_message_size")]

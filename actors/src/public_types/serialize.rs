@@ -11,7 +11,7 @@ use crate::public_types::join_state::{JoinState, Joined};
 /// Serializes as an object such as `{"event":"joined","rev":5,"member":{..}}`.
 ///
 /// - `updated` adds `before`, the previous member record.
-/// - `suspected`, `unreachable`, `left` and `dead` add `why`, an [`Accusation`](crate::Accusation).
+/// - `suspected`, `unreachable`, `left` and `dead` add `why`, an [`Accusation`](crate::member_info::Accusation).
 /// - `conflict` adds `other`, the address of the rejected node.
 /// - In `reaped`, `member` has only `name` and `run`.
 /// - `snapshot` has `view` instead of `member`.

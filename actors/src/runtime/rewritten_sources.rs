@@ -31,9 +31,7 @@ pub(crate) fn is_local_proxy(from: IpAddr, bound: IpAddr, advertised: IpAddr) ->
 }
 
 /// The current problems of a node that rewritten source addresses would explain.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct SourceProblems {
     /// An address on this node's host from which `cidrs_allowed` has refused a stream in the last minute.
     pub refused: Option<IpAddr>,

@@ -79,8 +79,6 @@ impl<A: Child> Instance<A> {
             }
             ctx.wait(adopt(scheduled));
         }
-        // A context handles no message while it waits, and it runs its latest wait first.
-        ctx.wait(fut::ready(()).map(|(), actor: &mut A, ctx| actor.boot(ctx)));
 
         let context = ctx.into_future(actor);
         Self { _unused_addr: context.address(), context, mailbox }

@@ -198,14 +198,8 @@ use orders::{Order, OrderSender};
 use shell::{ChildId, Report, Shell};
 pub(crate) use watchdog::Heartbeat;
 
-/// An actor that can be supervised.
-pub trait Child: actix::Supervised + Actor<Context = Context<Self>> {
-    /// Runs on each new instance after `Actor::started`, once the futures that `started` waits for have completed, and
-    /// before the first message. Most actors need only `started`.
-    fn boot(&mut self, ctx: &mut Context<Self>) {
-        let _ = ctx;
-    }
-}
+/// An actor that can be supervised. `Actor::started` runs on each new instance.
+pub trait Child: actix::Supervised + Actor<Context = Context<Self>> {}
 
 /// An event that a supervisor reports to its observer.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -20,9 +20,9 @@ fn paused<T>(test: impl Future<Output = T>) -> T {
 struct SharedState {
     /// The numbers of the handled [`Job::Note`] messages.
     seen: Rc<RefCell<Vec<u32>>>,
-    boots: Rc<Cell<u32>>,
-    /// Makes the next boot panic.
-    panic_in_boot: Rc<Cell<bool>>,
+    starts: Rc<Cell<u32>>,
+    /// Makes the next start panic.
+    panic_in_started: Rc<Cell<bool>>,
     /// The names of the workers that have stopped, in order.
     stopped: Rc<RefCell<Vec<&'static str>>>,
 }
@@ -34,19 +34,18 @@ struct Worker {
 
 impl Actor for Worker {
     type Context = Context<Self>;
+    fn started(&mut self, ctx: &mut Context<Self>) {
+        self.shared.starts.set(self.shared.starts.get() + 1);
+        let should_panic = self.shared.panic_in_started.replace(false);
+        assert!(!should_panic, "in started");
+        ctx.run_interval(Duration::from_secs(3600), |_, _| {});
+    }
     fn stopped(&mut self, _: &mut Context<Self>) {
         self.shared.stopped.borrow_mut().push(self.name);
     }
 }
 impl actix::Supervised for Worker {}
-impl Child for Worker {
-    fn boot(&mut self, ctx: &mut Context<Self>) {
-        self.shared.boots.set(self.shared.boots.get() + 1);
-        let should_panic = self.shared.panic_in_boot.replace(false);
-        assert!(!should_panic, "in boot");
-        ctx.run_interval(Duration::from_secs(3600), |_, _| {});
-    }
-}
+impl Child for Worker {}
 
 #[derive(Message)]
 #[rtype(result = "u32")]
@@ -112,7 +111,7 @@ fn panicked_child_loses_one_message_and_keeps_its_address() {
         assert_eq!(lost.await, Err(MailboxError::Closed), "the sender gets an error");
         worker.send(Job::Note(3)).await.unwrap();
         assert_eq!(*bench.shared.seen.borrow(), [1, 2, 3]);
-        assert_eq!(bench.shared.boots.get(), 2);
+        assert_eq!(bench.shared.starts.get(), 2);
         let events = bench.events.borrow();
         let [Event::Restarted { actor: "worker", panic, nth: 1 }] = &events[..] else { panic!("{events:?}") };
         assert!(panic.contains("as told") && panic.contains("tests.rs"), "{panic}");
@@ -136,14 +135,14 @@ fn thousand_panics_lose_no_other_message_and_keep_the_order() {
 }
 
 #[test]
-fn panic_in_a_timer_or_in_boot_is_caught() {
+fn panic_in_a_timer_or_in_started_is_caught() {
     paused(async {
         let bench = Bench::new(RestartPolicy::default());
         let worker = bench.worker("worker");
         worker.send(Job::PanicLater).await.unwrap();
         tokio::time::sleep(Duration::from_millis(10)).await;
         assert_eq!(bench.restarts(), 1);
-        bench.shared.panic_in_boot.set(true);
+        bench.shared.panic_in_started.set(true);
         worker.do_send(Job::Panic);
         worker.send(Job::Note(1)).await.unwrap();
         assert_eq!(bench.restarts(), 3);
@@ -154,19 +153,18 @@ fn panic_in_a_timer_or_in_boot_is_caught() {
 /// cancelled futures across a restart, but it reuses handle numbers. A new timer could therefore get the
 /// handle of a cancelled future.
 #[test]
-fn timers_of_boot_are_not_cancelled_by_the_former_instance() {
+fn timers_of_started_are_not_cancelled_by_the_former_instance() {
     struct Ticker(Rc<Cell<u32>>);
     impl Actor for Ticker {
         type Context = Context<Self>;
-    }
-    impl actix::Supervised for Ticker {}
-    impl Child for Ticker {
-        fn boot(&mut self, ctx: &mut Context<Self>) {
+        fn started(&mut self, ctx: &mut Context<Self>) {
             for _ in 0..8 {
                 ctx.run_interval(Duration::from_millis(10), |ticker, _| ticker.0.set(ticker.0.get() + 1));
             }
         }
     }
+    impl actix::Supervised for Ticker {}
+    impl Child for Ticker {}
     impl Handler<Job> for Ticker {
         type Result = u32;
         fn handle(&mut self, _: Job, ctx: &mut Context<Self>) -> u32 {
@@ -242,11 +240,11 @@ fn supervisor_restarts_all_after_too_many_delayed_restarts_then_gives_up() {
             assert!(worker.send(Job::Panic).await.is_err());
             worker.send(Job::Note(1)).await.unwrap();
         }
-        let boots = bench.shared.boots.get();
+        let starts = bench.shared.starts.get();
         assert!(worker.send(Job::Panic).await.is_err());
         worker.send(Job::Note(2)).await.unwrap();
         other.send(Job::Note(3)).await.unwrap();
-        assert_eq!(bench.shared.boots.get(), boots + 2, "both were restarted");
+        assert_eq!(bench.shared.starts.get(), starts + 2, "both were restarted");
         assert!(bench.events.borrow().contains(&Event::AllRestarted));
         for _ in 0..10 {
             assert!(worker.send(Job::Panic).await.is_err());

@@ -25,7 +25,7 @@ pub enum DataError {
     Incomplete(String),
 }
 
-actix_memberlist::debug_as_display!(DataError);
+actix_memberlist::internal::debug_as_display!(DataError);
 
 impl From<JobCommandError> for DataError {
     fn from(error: JobCommandError) -> Self {

@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use actix_memberlist::internal::LocalCopy;
-use actix_memberlist::{FlushReport, ShareError, Shareable, SharedMap};
+use actix_memberlist::shared_values::{FlushReport, Shareable};
+use actix_memberlist::{ShareError, SharedMap};
 use futures_util::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

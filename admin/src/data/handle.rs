@@ -5,7 +5,8 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 
 use actix_memberlist::internal::{LocalCopy, lock};
-use actix_memberlist::{Cluster, Shareable, SharedMap};
+use actix_memberlist::shared_values::Shareable;
+use actix_memberlist::{Cluster, SharedMap};
 use actix_memberlist_services::Services;
 use actix_memberlist_services::internal::running_services;
 use actix_memberlist_services::rate_limit::RateLimiter;

@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use actix_memberlist::NodeId;
 use actix_memberlist::internal::lock;
-use actix_memberlist::{FlushReport, NodeId};
+use actix_memberlist::shared_values::FlushReport;
 use serde::Serialize;
 use serde_json::value::RawValue;
 use tokio::task::spawn_blocking;

@@ -24,7 +24,7 @@ pub struct MapStatus {
     pub entries: u64,
     /// The size of the entries and tombstones, in bytes.
     pub bytes: u64,
-    /// The size limit, in bytes. Maps without options share one limit.
+    /// The size limit, in bytes.
     pub budget: u64,
     /// The used percentage of the limit, rounded down.
     pub percent_full: u64,

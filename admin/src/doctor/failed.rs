@@ -9,7 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix_memberlist::{AccusationOutcome, Cluster, Member, MemberState, View};
+use actix_memberlist::member_info::AccusationOutcome;
+use actix_memberlist::{Cluster, Member, MemberState, View};
 
 use super::causes::{blamed, has_any};
 use super::finding::{Finding, Kind, Located, finding, list_names};

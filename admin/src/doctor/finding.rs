@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use actix_memberlist::Name;
+use actix_memberlist::member_info::Name;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use super::kind::Kind;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
-use actix_memberlist::Name;
+use actix_memberlist::member_info::Name;
 use actix_memberlist::metrics::ScheduleMetrics;
 
 use super::finding::{Finding, Kind, Located, OverdueJob, check_each, finding, first_few};

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use actix_memberlist::Name;
+use actix_memberlist::member_info::Name;
 use actix_memberlist::metrics::KeyedMetrics;
 
 use super::finding::{Finding, Kind, check_each, finding};

@@ -295,7 +295,7 @@ impl Kind {
                  version and serve both versions."
             }
             Self::MapFile => "Check that the disk responds, and its free space and permissions.",
-            Self::MapFull => "Raise max_bytes (max_shared_state for a map without options), or set a TTL.",
+            Self::MapFull => "Raise max_bytes, or set a TTL.",
             Self::MapDiffers => {
                 "Compare budgets, clocks and value types, and check TCP and the MTU between the nodes. Do not restart \
                  them or delete their files, because any copy may be the last good one."

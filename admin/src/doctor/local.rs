@@ -4,7 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix_memberlist::internal::{JoinHealth, START_PERIOD, is_new, join_health};
+use actix_memberlist::internal::{
+    JoinHealth, START_PERIOD, can_connect, is_new, join_health, source_problems,
+};
 use actix_memberlist::{AskError, MemberState};
 use futures_util::future::{join, join_all};
 
@@ -83,7 +85,7 @@ pub(crate) async fn check(admin: Arc<AdminState>) {
 
 async fn test_connections(admin: &AdminState) {
     let peers = admin.recent().paths.choose_peers(&admin.node.view());
-    let dials = peers.iter().map(|(_, addr)| admin.node.can_connect(*addr, DIAL_TIMEOUT));
+    let dials = peers.iter().map(|(_, addr)| can_connect(&admin.node, *addr, DIAL_TIMEOUT));
     let outcomes = join_all(dials).await;
 
     for ((name, _), outcome) in peers.iter().zip(outcomes) {
@@ -160,7 +162,7 @@ fn membership_findings(admin: &AdminState, health: &JoinHealth) -> Vec<Finding> 
     let node = &admin.node;
     let mut refused = node.refused_peers();
     // A refused proxy has a finding of its own.
-    if let Some(proxy) = node.source_problems().refused {
+    if let Some(proxy) = source_problems(node).refused {
         refused.retain(|peer| peer.host != proxy);
     }
     let mut findings = refusals::findings(node, health, &refused);
@@ -226,7 +228,7 @@ fn feature_findings(admin: &AdminState) -> Vec<Finding> {
     let view = node.view();
     let local_name = view.local().name();
 
-    let mut findings = network::findings(local_name, &metrics, &node.source_problems());
+    let mut findings = network::findings(local_name, &metrics, &source_problems(node));
     findings.extend(jobs::findings(&metrics.schedules, node.now()));
     // A single replica cannot have backups, so it gives a hint instead.
     if view.alive_count() > 1 {

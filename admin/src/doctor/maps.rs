@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use actix_memberlist::Name;
+use actix_memberlist::member_info::Name;
 use actix_memberlist::metrics::MapMetrics;
 
 use super::finding::{Finding, Kind, check_each, finding, first_few, list_names};
@@ -30,7 +30,7 @@ fn save_failure(map: &MapMetrics) -> Option<String> {
     Some(format!("cannot be saved to {error}"))
 }
 
-fn nearly_full(&MapMetrics { bytes, budget, budget_used, .. }: &MapMetrics) -> Option<String> {
+fn nearly_full(&MapMetrics { budget, budget_used, .. }: &MapMetrics) -> Option<String> {
     let percent = budget_used.saturating_mul(100).checked_div(budget)?;
     if percent < NEARLY_FULL_PERCENT {
         return None;
@@ -38,13 +38,7 @@ fn nearly_full(&MapMetrics { bytes, budget, budget_used, .. }: &MapMetrics) -> O
 
     // Each amount is a separate word, so that findings from several nodes are merged even if the amounts
     // differ.
-    let usage = format!("is {percent} % full, with {budget_used} of {budget} bytes");
-    let is_budget_shared = budget_used > bytes;
-    if is_budget_shared {
-        Some(format!("uses {bytes} bytes of a shared budget that {usage}"))
-    } else {
-        Some(usage)
-    }
+    Some(format!("is {percent} % full, with {budget_used} of {budget} bytes"))
 }
 
 fn differing_copies(name: &Name, map: &MapMetrics) -> Option<Finding> {
@@ -116,11 +110,6 @@ mod tests {
             Kind::MapFull,
             ["\"flags\" is 80 % full, with 800 of 1000", "Raise max_bytes"],
         );
-        let shared = |map: &mut MapMetrics| {
-            map.bytes = 10;
-            map.budget_used = 950;
-        };
-        assert_one(shared, Kind::MapFull, ["10 bytes of a shared budget that is 95 %", "max_shared_state"]);
         assert_eq!(found(&["flags"], |map| map.budget = 0), []);
     }
 

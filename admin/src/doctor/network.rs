@@ -1,6 +1,7 @@
 //! Findings about the kind of network that a node runs on: blocked UDP, and proxies between the members.
 
-use actix_memberlist::{Metrics, SourceProblems};
+use actix_memberlist::internal::SourceProblems;
+use actix_memberlist::metrics::Metrics;
 
 use super::finding::{Finding, Kind, Located, finding};
 

@@ -10,7 +10,8 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use actix_memberlist::{MemberState, NodeId, ProbeStats, View};
+use actix_memberlist::member_info::ProbeStats;
+use actix_memberlist::{MemberState, NodeId, View};
 
 use super::reach::Loss;
 

@@ -1,7 +1,7 @@
 //! Findings about the Raft voters that run on a node.
 
 use actix_memberlist::Cluster;
-use actix_memberlist_raft::MissingVoters;
+use actix_memberlist_raft::internal::MissingVoters;
 
 use super::finding::{Finding, Kind, finding};
 

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use actix_memberlist::Metrics;
+use actix_memberlist::metrics::Metrics;
 
 use super::paths::{CHECK_INTERVAL, Paths};
 use super::pings::Pings;

@@ -8,8 +8,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use actix_memberlist::discover::{Refusal, RefusedPeer};
 use actix_memberlist::internal::JoinHealth;
-use actix_memberlist::{Cluster, Member, MemberState, Refusal, RefusedPeer, View};
+use actix_memberlist::{Cluster, Member, MemberState, View};
 
 use super::finding::{Finding, Kind, Located, finding};
 use super::joining;

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use actix_memberlist::{LogCause, Member, View};
+use actix_memberlist::internal::LogCause;
+use actix_memberlist::{Member, View};
 
 use super::finding::{Finding, Kind, Located, finding, without_amounts};
 use crate::warnings::Warning;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::io;
 
-use actix_memberlist::JoinState;
+use actix_memberlist::discover::JoinState;
 use actix_memberlist::internal::{DRAIN_TAG, change_tags, save_drain};
 use actix_web::http::StatusCode;
 use actix_web::web::{Data, Json, block};
@@ -52,7 +52,8 @@ pub(super) struct Seeds {
 pub(super) async fn join(admin: Data<AdminState>, request: Json<Seeds>) -> RouteResult {
     let Seeds { seeds } = request.into_inner();
     let command = format!("join {}", seeds.join(" "));
-    let outcome = admin.node.join_seeds(seeds).await.map_err(Refused::conflict);
+    let seeds: Vec<_> = seeds.iter().map(String::as_str).collect();
+    let outcome = admin.node.join(&seeds).await.map_err(Refused::conflict);
     let report = log_command(command, outcome)?;
 
     let reached: Vec<_> = report.reached.iter().map(|id| id.name()).collect();

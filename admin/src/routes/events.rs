@@ -9,7 +9,8 @@ use std::future::pending;
 use std::time::Duration;
 
 use actix_memberlist::internal::close_stream;
-use actix_memberlist::{MemberEvent, Name, Replay};
+use actix_memberlist::member_info::Name;
+use actix_memberlist::{MemberEvent, Replay};
 use actix_web::web::{Bytes, Data, Query};
 use actix_web::{HttpRequest, HttpResponse};
 use futures_util::future::Either;

@@ -14,7 +14,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use actix_memberlist::{Key, KeyError, Keyring, Rollout};
+use actix_memberlist::cluster_keys::Rollout;
+use actix_memberlist::{Key, KeyError, Keyring};
 use actix_web::web::{Data, Json, Query};
 use serde::Deserialize;
 use serde_json::{Value, json};

@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use actix_memberlist::{Member, MemberAccusations, MemberState, NodeId, ProbeStats, View};
+use actix_memberlist::member_info::{MemberAccusations, ProbeStats};
+use actix_memberlist::{Member, MemberState, NodeId, View};
 use actix_web::web::{Data, Path, Query};
 use serde::Deserialize;
 use serde_json::{Value, json};

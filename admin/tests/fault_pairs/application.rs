@@ -65,7 +65,7 @@ impl Installed {
     pub(super) fn configure(&self, builder: ClusterBuilder) -> ClusterBuilder {
         let Some(tls) = &self.tls else { return builder };
         // The peers have no certificates.
-        tls.set_use(TlsUse::Heard);
+        tls.set_use(TlsUse::Allowed);
         builder.tls(tls.clone())
     }
 

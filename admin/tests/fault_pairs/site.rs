@@ -215,7 +215,7 @@ impl Site {
         let rng_seed = self.seed * 10_000 + host.starts * 100 + number as u64;
 
         let builder = Cluster::builder(&host.name)
-            .bind(addr(number))
+            .bind_addr(addr(number))
             .network(host.clock.clone())
             .key(host.key.clone())
             .memory_keyring(&host.keyring)

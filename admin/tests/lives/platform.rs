@@ -8,10 +8,11 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 
 use actix::Arbiter;
+use actix_memberlist::discover::{Resolver, Resolving};
 use actix_memberlist::internal::builder_from_variables;
 use actix_memberlist::store::MemoryStore;
 use actix_memberlist::testing::memory::MemoryNetwork;
-use actix_memberlist::{ClusterBuilder, Resolver, Resolving, Tls};
+use actix_memberlist::{ClusterBuilder, Tls};
 use actix_memberlist_admin::LogLines;
 use actix_memberlist_services::MemoryLeaseStore;
 use futures_util::future::{join_all, ready};
@@ -115,7 +116,7 @@ impl Platform {
         let Machine { clock, tls, is_dns_down, .. } = self.machine(host).clone();
         let builder = builder_from_variables(environment)
             .unwrap()
-            .bind(addr(host))
+            .bind_addr(addr(host))
             .network(self.black_holes.on(clock))
             .resolver(Dns { records: self.dns.clone(), is_down: is_dns_down })
             .arbiter(Arbiter::current())

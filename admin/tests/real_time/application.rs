@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::mpsc;
 use std::time::Duration;
 
+use actix_memberlist::internal::schedule_metrics;
 use actix_memberlist::{Cluster, MapOptions};
 use actix_memberlist_admin::{Access, Admin};
 use actix_memberlist_raft::RaftLeaseStore;
@@ -174,7 +175,7 @@ fn doctor_and_metrics_show_a_full_map_until_it_is_closed() {
 #[test]
 fn doctor_status_and_metrics_show_an_overdue_job() {
     let addr = serve_beside(async |node| {
-        let job = node.schedule_metrics("billing");
+        let job = schedule_metrics(node, "billing");
         let mut job = job.lock().unwrap();
         job.overdue_at = Some(node.now() - Duration::from_secs(7200));
         job.failures = [("error", 1)].into();
@@ -241,7 +242,7 @@ fn drain_reports_whether_it_survives_a_restart() {
 
 #[test]
 fn status_names_a_paused_job_without_failing() {
-    let addr = serve_beside(async |node| node.schedule_metrics("billing").lock().unwrap().is_paused = true);
+    let addr = serve_beside(async |node| schedule_metrics(node, "billing").lock().unwrap().is_paused = true);
     let expected = "1 member is alive; inside: \"billing\" is paused until it is resumed\n";
     assert_eq!(command(addr, TOKEN, &["status"]), (0, expected.into()));
 }

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use actix_memberlist::{Cluster, ClusterBuilder, Config};
+use actix_memberlist::{Cluster, ClusterBuilder, Config, GracefulShutdown};
 use actix_memberlist_raft::RaftLeaseStore;
 use actix_memberlist_services::{KubernetesLeaseStore, MemoryLeaseStore, PostgresLeaseStore, Services};
 use serde::{Deserialize, Serialize};
@@ -69,7 +69,7 @@ impl Kubernetes {
 /// Returns a builder for a member of the run's cluster. The label excludes nodes of other runs, which may
 /// reuse this run's ports.
 pub(crate) fn builder(run: &str, name: &str, bind: SocketAddr) -> ClusterBuilder {
-    Cluster::builder(name).config(Config::local()).label(run).bind(bind).network(cut::network())
+    Cluster::builder(name).config(Config::local()).label(run).bind_addr(bind).network(cut::network())
 }
 
 /// Runs a node until SIGTERM makes it leave.
@@ -100,8 +100,14 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
 
     let (asker, stop) = (Asker { process, accounts, per_second: RATE }, Cell::new(false));
     let asking = asker.run(&keyed, &stop, |note| Report::Note(note).send());
+    let shutdown = GracefulShutdown::on_signal(&node)?.deadline(LEAVE_TIMEOUT).drain_delay(Duration::ZERO);
+    let serving = async {
+        shutdown.stop_serving().await;
+        stop.set(true);
+        Ok(())
+    };
     let leaving = async {
-        let left = node.shutdown_on_signal(LEAVE_TIMEOUT, || async { stop.set(true) }).await;
+        let left = shutdown.run(serving).await;
         stop.set(true);
         left
     };

@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
-use actix_memberlist::{Broadcast, Cluster, MemberEvent, MemberState, Replay, Until, UserBytes};
+use actix_memberlist::delegate_hooks::UserBytes;
+use actix_memberlist::{Broadcast, Cluster, MemberEvent, MemberState, Replay, Until};
 use cpu_time::ProcessTime;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -16,7 +17,7 @@ pub(crate) async fn run(options: &Options) -> Result<bool, Error> {
     let mut nodes = Vec::new();
     for i in 0..options.nodes {
         let mut builder =
-            Cluster::builder(format!("node-{i}")).config(options.config.clone()).bind("127.0.0.1:0".parse()?);
+            Cluster::builder(format!("node-{i}")).config(options.config.clone()).bind_addr("127.0.0.1:0");
         builder = options.access.apply_credentials(builder);
         if !arbiters.is_empty() {
             builder = builder.arbiter(arbiters[i % arbiters.len()].handle());

@@ -75,7 +75,7 @@ impl Handler<Progress> for Counter {
 
 /// Returns a builder for a node that runs on `arbiter`, unless the placement specifies another thread.
 pub(crate) fn node(name: &str, options: &Options, arbiter: &Arbiter) -> Result<ClusterBuilder, Error> {
-    let builder = Cluster::builder(name).config(options.config.clone()).bind("127.0.0.1:0".parse()?);
+    let builder = Cluster::builder(name).config(options.config.clone()).bind_addr("127.0.0.1:0");
     let builder = options.access.apply_credentials(builder);
     Ok(match options.placement {
         Placement::Processes => builder,

@@ -77,7 +77,7 @@ async fn join(
     seed: Option<std::net::SocketAddr>,
 ) -> Result<(Cluster, Services), Error> {
     let builder =
-        Cluster::builder(format!("node-{i}")).config(options.config.clone()).bind("127.0.0.1:0".parse()?);
+        Cluster::builder(format!("node-{i}")).config(options.config.clone()).bind_addr("127.0.0.1:0");
     let node = options.access.apply_credentials(builder).start().await?;
     if let Some(seed) = seed {
         node.join(&[&seed.to_string()]).await?;

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use actix_memberlist::{Cluster, Config, SharedMap, Until};
+use actix_memberlist::{Cluster, MapOptions, SharedMap, Until};
 use cpu_time::ProcessTime;
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -16,10 +16,11 @@ pub(crate) const WORKLOADS: [&str; 4] = ["map", "map_memory", "map_ttl", "map_fl
 
 const NAME: &str = "sessions";
 
-/// The number of bytes that one entry counts against the budget.
-const ENTRY: usize = 66;
-
 type Map = SharedMap<String, String>;
+
+fn unlimited() -> MapOptions {
+    MapOptions::new().max_bytes(usize::MAX)
+}
 
 pub(crate) async fn run(options: &Options) -> Result<(bool, Value), Error> {
     match &*options.workload {
@@ -32,9 +33,7 @@ pub(crate) async fn run(options: &Options) -> Result<(bool, Value), Error> {
 
 /// Starts a node on its own thread, as in an application.
 async fn start_node(options: &Options, name: &str, seed: &str) -> Result<Cluster, Error> {
-    let max_shared_state = options.config.max_shared_state.max((options.entries + 1) * ENTRY);
-    let config = Config { max_shared_state, ..options.config.clone() };
-    let builder = Cluster::builder(name).config(config).bind_addr("127.0.0.1:0");
+    let builder = Cluster::builder(name).config(options.config.clone()).bind_addr("127.0.0.1:0");
     Ok(options.access.apply_credentials(builder).seeds(seed.to_owned()).start().await?)
 }
 
@@ -70,7 +69,7 @@ async fn scaling(options: &Options) -> Result<(bool, Value), Error> {
     let (count, entries) = (options.nodes, options.entries.max(1));
     let (nodes, mut maps) = (start_cluster(options).await?, Vec::<Map>::new());
     for node in &nodes {
-        maps.push(node.shared_map(NAME).await?);
+        maps.push(node.shared_map_with(NAME, unlimited()).await?);
     }
     let key = |i: usize| format!("session-{:08}", i * 7919 % entries);
 
@@ -86,7 +85,7 @@ async fn scaling(options: &Options) -> Result<(bool, Value), Error> {
 
     let began = Instant::now();
     let joining = start_next(options, &nodes).await?;
-    maps.push(joining.shared_map(NAME).await?);
+    maps.push(joining.shared_map_with(NAME, unlimited()).await?);
     until(&maps, entries).await?;
     let newcomer = began.elapsed();
 

@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use actix_memberlist::internal::spawn;
 use actix_memberlist::{Cluster, Until};
 use cpu_time::{ProcessTime, ThreadTime};
 use serde_json::json;
@@ -117,7 +118,7 @@ impl Bench {
             .seeds(seed.unwrap_or_default());
         let node = builder.start().await?;
         if let Some(longest) = self.longest_stall.clone() {
-            node.spawn(async move {
+            spawn(&node, async move {
                 loop {
                     let before = ThreadTime::now().as_duration();
                     sleep(Duration::from_millis(1)).await;

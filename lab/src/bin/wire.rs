@@ -21,11 +21,12 @@ use std::process::ExitCode;
 
 use lexopt::prelude::*;
 use memberlist_protocol::keyring::Key;
-use memberlist_protocol::wire::hashicorp::body::{Body, Head, Listed, Told, kind, readable};
 use memberlist_protocol::wire::hashicorp::encryption::HashiCorpEncryption;
 use memberlist_protocol::wire::hashicorp::framing::{
     checked, each_message, expanded, put_compound, split_label,
 };
+use memberlist_protocol::wire::hashicorp::messages::{RawMessage, kind, readable};
+use memberlist_protocol::wire::hashicorp::push_pull::{PushPullHeader, StateMember, UserMessage};
 use memberlist_protocol::wire::hashicorp::stream::{Arrived, Extent};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -134,7 +135,7 @@ fn digits(text: &str) -> Result<Vec<u8>, String> {
 fn packet(bytes: &[u8]) -> Result<Found, Error> {
     let bytes = expanded(checked(bytes)?, MAX_EXPANDED)?;
     let (mut messages, mut written, mut failed) = (Vec::new(), Vec::new(), None);
-    each_message(&bytes, |message| match Body::read(message) {
+    each_message(&bytes, |message| match RawMessage::read(message) {
         Ok(body) => {
             let mut again = Vec::new();
             body.write(&mut again);
@@ -172,11 +173,11 @@ fn stream(bytes: &mut [u8], label: &[u8], seals: &mut HashiCorpEncryption) -> Re
     let told = match *message {
         [kind::PUSH_PULL, ref rest @ ..] => {
             let mut rest = rest;
-            let head = Head::read(&mut rest)?;
+            let head = PushPullHeader::read(&mut rest)?;
             head.write(&mut again);
             let mut nodes = Vec::new();
             for _ in 0..head.nodes {
-                let node = Listed::read(&mut rest)?;
+                let node = StateMember::read(&mut rest)?;
                 node.write(&mut again);
                 nodes.push(json!(node));
             }
@@ -184,12 +185,12 @@ fn stream(bytes: &mut [u8], label: &[u8], seals: &mut HashiCorpEncryption) -> Re
             json!({ "message": "push_pull", "join": head.join, "nodes": nodes, "user_state": readable(rest) })
         }
         [kind::USER, ref rest @ ..] => {
-            let told = Told::read(rest)?;
+            let told = UserMessage::read(rest)?;
             told.write(&mut again);
-            json!(Body::User { bytes: told.bytes })
+            json!(RawMessage::User { bytes: told.bytes })
         }
         _ => {
-            let body = Body::read(&message)?;
+            let body = RawMessage::read(&message)?;
             body.write(&mut again);
             json!(body)
         }

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use actix::{Actor, Context, Handler};
-use actix_memberlist::{Broadcast, Cluster, UserBytes};
+use actix_memberlist::delegate_hooks::UserBytes;
+use actix_memberlist::{Broadcast, Cluster};
 use tokio::time::Instant;
 
 type Times = BTreeMap<(u64, usize), Vec<Instant>>;

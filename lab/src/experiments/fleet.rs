@@ -108,7 +108,7 @@ impl Fleet {
     /// Starts node `i` with the fleet's seeds, bound to `at`.
     pub async fn start_at(&mut self, i: usize, at: SocketAddr) {
         let seeds: Vec<_> = self.seeds.iter().map(|seed| self.addr(*seed).to_string()).collect();
-        let node = self.builder(i).bind(at).seeds(seeds).start().await.expect("node should start");
+        let node = self.builder(i).bind_addr(at).seeds(seeds).start().await.expect("node should start");
         self.add(i, node);
     }
 
@@ -117,13 +117,13 @@ impl Fleet {
         self.starts += 1;
         let node = Cluster::builder(self.name(i))
             .config(self.config.clone())
-            .bind(self.addr(i))
+            .bind_addr(self.addr(i))
             .label(self.label.clone())
             .plaintext()
             .network(self.network.clone())
             .arbiter(Arbiter::current())
             .without_watchdog()
-            .seed(self.seed.wrapping_mul(1_000_000).wrapping_add(self.starts));
+            .rng_seed(self.seed.wrapping_mul(1_000_000).wrapping_add(self.starts));
         self.environment.prepare(&self.network, self.addr(i), node)
     }
 

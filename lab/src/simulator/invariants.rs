@@ -6,7 +6,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix_memberlist::{Accusation, Evidence, Member, MemberEvent, MemberState, Name, NodeId, View};
+use actix_memberlist::member_info::{Accusation, Evidence, Name};
+use actix_memberlist::{Member, MemberEvent, MemberState, NodeId, View};
 use bytes::Bytes;
 use serde::Serialize;
 use tokio::time::Instant;

@@ -8,11 +8,12 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+use actix_memberlist::discover::JoinError;
 use actix_memberlist::network::memory::{MemoryNetwork, Sidecar, Stats};
 use actix_memberlist::store::MemoryStore;
+use actix_memberlist::testing::trace::Trace;
 use actix_memberlist::testing::{Pair, Strikes};
-use actix_memberlist::trace::Trace;
-use actix_memberlist::{Cluster, Config, JoinError, Key, MemberEvent, Replay};
+use actix_memberlist::{Cluster, Config, Key, MemberEvent, Replay};
 use actix_rt::Arbiter;
 use futures_util::{FutureExt, Stream, StreamExt};
 use memberlist_protocol::snapshot::Snapshot;
@@ -340,12 +341,12 @@ impl Sim {
     fn builder(&self, i: usize, name: &str, seed: u64) -> actix_memberlist::ClusterBuilder {
         let builder = Cluster::builder(name)
             .config(self.config.clone())
-            .bind(self.hosts.get(i).map_or(addr(i), |host| host.at))
+            .bind_addr(self.hosts.get(i).map_or(addr(i), |host| host.at))
             .network(self.network.clone())
             .arbiter(Arbiter::current())
             .tcp_only(i < self.plan.topology.tcp_only_nodes)
             .without_watchdog()
-            .seed(seed);
+            .rng_seed(seed);
         match &self.key {
             Some(key) => builder.key(key.clone()),
             None => builder.plaintext(),

@@ -6,18 +6,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix_memberlist_raft::testing::openraft::async_runtime::WatchReceiver;
-use actix_memberlist_raft::testing::openraft::errors::{
+use actix_memberlist_raft::internal::testing::openraft::async_runtime::WatchReceiver;
+use actix_memberlist_raft::internal::testing::openraft::errors::{
     RPCError, ReplicationClosed, StreamingError, Unreachable,
 };
-use actix_memberlist_raft::testing::openraft::network::RPCOption;
-use actix_memberlist_raft::testing::openraft::raft::{
+use actix_memberlist_raft::internal::testing::openraft::network::RPCOption;
+use actix_memberlist_raft::internal::testing::openraft::raft::{
     AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
-use actix_memberlist_raft::testing::openraft::type_config::TypeConfigExt;
-use actix_memberlist_raft::testing::openraft::type_config::alias::{SnapshotOf, VoteOf};
-use actix_memberlist_raft::testing::openraft::{Raft, RaftNetworkFactory, RaftNetworkV2, Snapshot};
-use actix_memberlist_raft::testing::{
+use actix_memberlist_raft::internal::testing::openraft::type_config::TypeConfigExt;
+use actix_memberlist_raft::internal::testing::openraft::type_config::alias::{SnapshotOf, VoteOf};
+use actix_memberlist_raft::internal::testing::openraft::{Raft, RaftNetworkFactory, RaftNetworkV2, Snapshot};
+use actix_memberlist_raft::internal::testing::{
     self, Append, Appended, Ballot, Command, Machine, Node, RequestVote, SnapshotMeta, Types, Vote, decode,
     encode,
 };

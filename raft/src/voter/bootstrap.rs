@@ -10,7 +10,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use actix_memberlist::{AskError, Cause, JoinState, NotSent};
+use actix_memberlist::discover::JoinState;
+use actix_memberlist::{AskError, Cause, NotSent};
 use futures_util::future::join_all;
 use tokio::time::sleep;
 

@@ -9,6 +9,7 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
+use actix_memberlist::internal::upload_at;
 use actix_memberlist::{AskError, Cause, NotSent, Peer, PeerMessage};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
@@ -220,7 +221,7 @@ impl RaftNetworkV2<Types> for Client {
 
         let last = snapshot.meta.last_log_id;
         let head = Install { to: self.id, vote: vote.into(), meta: (&snapshot).into() };
-        let upload = peer.upload_at(self.group.number, &head, stream::iter([Ok(snapshot.snapshot)]));
+        let upload = upload_at(&peer, self.group.number, &head, stream::iter([Ok(snapshot.snapshot)]));
         let response = tokio::select! {
             biased;
             closed = cancelled => return Err(closed.into()),

@@ -5,7 +5,8 @@
 //! it must not respond under its previous id.
 
 use actix::Message;
-use actix_memberlist::{Lane, PeerMessage};
+use actix_memberlist::PeerMessage;
+use actix_memberlist::peer_messages::Lane;
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, VoteRequest, VoteResponse};
 use serde::{Deserialize, Serialize};
 

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use actix::{Actor, Context, Handler, MessageResult, ResponseFuture, Supervised};
 use actix_memberlist::internal::LibraryHandlers;
+use actix_memberlist::peer_messages::{Body, Upload};
 use actix_memberlist::supervisor::{Child, RestartPolicy, Supervisor};
-use actix_memberlist::{BeforeLeave, Body, Cluster, Request, Stopped, Subscription, Upload};
+use actix_memberlist::{BeforeLeave, Cluster, Request, Stopped, Subscription};
 use bytes::Bytes;
 use futures_util::{FutureExt, TryStreamExt};
 use openraft::raft::TransferLeaderRequest;

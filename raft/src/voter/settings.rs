@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix_memberlist::LogCause;
+use actix_memberlist::internal::LogCause;
 use tokio::time::sleep;
 
 use super::session::Session;

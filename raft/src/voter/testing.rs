@@ -23,19 +23,16 @@ pub use crate::encoding::{decode, encode};
 use crate::messages::{Call, Describe, Inquiry};
 use crate::state_machine::StateMachine;
 
-impl VoterBuilder {
-    /// Starts the voter on the caller's `LocalSet` instead of a dedicated thread. `connect` provides the
-    /// storage backend, and is called each time that the voter starts or restarts.
-    #[doc(hidden)]
-    #[expect(clippy::disallowed_methods, reason = "a test ends the voter by dropping its local set")]
-    pub async fn start_here<D: redb::StorageBackend>(
-        self,
-        connect: impl Fn() -> D + Send + Sync + 'static,
-    ) -> Result<Voter, VoterError> {
-        let (run, started) = supervisor::prepare(Self { open: opener(connect), ..self })?;
-        actix::spawn(run());
-        started.await
-    }
+/// Starts the voter on the caller's `LocalSet` instead of a dedicated thread. `connect` provides the storage backend,
+/// and is called each time that the voter starts or restarts.
+#[expect(clippy::disallowed_methods, reason = "a test ends the voter by dropping its local set")]
+pub async fn start_here<D: redb::StorageBackend>(
+    builder: VoterBuilder,
+    connect: impl Fn() -> D + Send + Sync + 'static,
+) -> Result<Voter, VoterError> {
+    let (run, started) = supervisor::prepare(VoterBuilder { open: opener(connect), ..builder })?;
+    actix::spawn(run());
+    started.await
 }
 
 fn opener<D: redb::StorageBackend>(connect: impl Fn() -> D + Send + Sync + 'static) -> Opener {

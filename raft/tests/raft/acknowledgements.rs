@@ -4,10 +4,15 @@ use std::pin::pin;
 use std::time::Duration;
 
 use actix_memberlist::Peer;
+use actix_memberlist::internal::{at_handler, upload_at};
 use actix_memberlist_raft::Rows;
-use actix_memberlist_raft::testing::openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
-use actix_memberlist_raft::testing::openraft::{Snapshot, SnapshotMeta, Vote};
-use actix_memberlist_raft::testing::{Append, Appended, Heartbeat, Install, RequestVote, encode, handler_id};
+use actix_memberlist_raft::internal::testing::openraft::raft::{
+    AppendEntriesRequest, VoteRequest, VoteResponse,
+};
+use actix_memberlist_raft::internal::testing::openraft::{Snapshot, SnapshotMeta, Vote};
+use actix_memberlist_raft::internal::testing::{
+    Append, Appended, Heartbeat, Install, RequestVote, encode, handler_id,
+};
 use futures_util::{poll, stream};
 use memberlist_tests::{ms, paused, secs};
 use tokio::task::yield_now;
@@ -61,7 +66,8 @@ impl Leader {
         group.start_voter(0).await;
         let status = group.until(|status| status.voters[0].id.is_some()).await;
         let id = u64::from_str_radix(status.voters[0].id.as_ref().unwrap(), 16).unwrap();
-        let follower = group.processes[1].node.peers().remove(0).at(handler_id(group.client().voters()));
+        let follower =
+            at_handler(&group.processes[1].node.peers().remove(0), handler_id(group.client().voters()));
         let leader = Self { group, follower, id };
         assert!(matches!(leader.append(None, entry(0, 1)).await, Appended::All));
         leader
@@ -129,7 +135,7 @@ fn snapshot_of_entries_in_the_log_is_acknowledged_only_after_they_are_flushed() 
         let head =
             Install { to: leader.id, vote: Vote::new_committed(1, 1).into(), meta: (&snapshot).into() };
         let (id, body) = (handler_id(leader.group.client().voters()), stream::iter([Ok(snapshot.snapshot)]));
-        let mut upload = pin!(leader.follower.upload_at(id, &head, body));
+        let mut upload = pin!(upload_at(&leader.follower, id, &head, body));
         assert!(drive(secs(1), &mut upload).await.is_none(), "acknowledged before the flush");
         drop(stall);
         assert!(upload.await.unwrap().is_ok());

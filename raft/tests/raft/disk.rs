@@ -4,7 +4,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
-use actix_memberlist_raft::testing::redb::{BackendError, StorageBackend};
+use actix_memberlist_raft::internal::testing::redb::{BackendError, StorageBackend};
 use rand::{Rng, RngExt};
 
 /// The unit of atomic writes, in bytes, unless the disk tears sectors.

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use actix_memberlist::internal::{at_handler, upload_at};
 use actix_memberlist::{Config, Key, Peer};
-use actix_memberlist_raft::testing::openraft::raft::{AppendEntriesRequest, VoteRequest};
-use actix_memberlist_raft::testing::openraft::{Snapshot, SnapshotMeta, Vote};
-use actix_memberlist_raft::testing::{Append, Heartbeat, Install, RequestVote, encode, handler_id};
+use actix_memberlist_raft::internal::testing::openraft::raft::{AppendEntriesRequest, VoteRequest};
+use actix_memberlist_raft::internal::testing::openraft::{Snapshot, SnapshotMeta, Vote};
+use actix_memberlist_raft::internal::testing::{Append, Heartbeat, Install, RequestVote, encode, handler_id};
 use actix_memberlist_raft::{Raft, Role, Rows, VoterStatus};
 use futures_util::future::{join, join_all};
 use futures_util::stream;
@@ -31,7 +32,7 @@ impl Target {
         let handler = handler_id(group.client().voters());
         let peers = group.processes[from].node.peers();
         let peer = peers.into_iter().find(|peer| peer.name() == name(to)).unwrap();
-        Self { peer: peer.at(handler), handler, id }
+        Self { peer: at_handler(&peer, handler), handler, id }
     }
 
     /// Uploads a snapshot whose body follows after `delay`. Returns `true` if the voter responds.
@@ -44,7 +45,7 @@ impl Target {
             sleep(delay).await;
             Ok(snapshot.snapshot)
         }));
-        let upload = self.peer.upload_at(self.handler, &head, body);
+        let upload = upload_at(&self.peer, self.handler, &head, body);
         matches!(timeout(delay + secs(1), upload).await, Ok(Ok(_)))
     }
 

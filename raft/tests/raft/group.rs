@@ -5,9 +5,10 @@ use std::time::Duration;
 use actix_memberlist::testing::TaskSet;
 use actix_memberlist::{Cluster, ClusterBuilder, Config};
 use actix_memberlist_raft::RowChange::CompareAndSwap;
-use actix_memberlist_raft::testing::openraft::impls::leader_id_adv::LeaderId;
-use actix_memberlist_raft::testing::openraft::{self, EntryPayload, LogId, Membership};
-use actix_memberlist_raft::testing::{Command, Node, encode};
+use actix_memberlist_raft::internal::testing::openraft::impls::leader_id_adv::LeaderId;
+use actix_memberlist_raft::internal::testing::openraft::{self, EntryPayload, LogId, Membership};
+use actix_memberlist_raft::internal::testing::start_here;
+use actix_memberlist_raft::internal::testing::{Command, Node, encode};
 use actix_memberlist_raft::{Raft, RaftError, Role, Rows, StateMachine, Status, Voter};
 use bytes::Bytes;
 use memberlist_tests::campaign::put;
@@ -95,7 +96,7 @@ impl<S: StateMachine> Group<S> {
         let process = &mut self.processes[i];
         let disk = self.disks[i].clone();
         let builder = process.raft.voter("simulated").log_size(self.log_size);
-        let start = builder.start_here(move || disk.connect());
+        let start = start_here(builder, move || disk.connect());
         process.voter = Some(process.program.run(start).await.unwrap().unwrap());
     }
 

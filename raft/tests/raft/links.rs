@@ -204,7 +204,9 @@ fn voters_are_found_at_new_addresses() {
 
         group.kill(moved).await;
         let machine = Machine::new(&group.world, &[moved, 30], host(&[eth(moved)]));
-        group.start_node(moved, group.world.builder(moved).bind(anywhere()).network(machine.clone())).await;
+        group
+            .start_node(moved, group.world.builder(moved).bind_addr(anywhere()).network(machine.clone()))
+            .await;
         group.start_voter(moved).await;
         group.settle().await;
         machine.moves(1, host(&[eth(30)]));

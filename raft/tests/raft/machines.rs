@@ -4,6 +4,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use actix_memberlist_raft::RowChange::CompareAndSwap;
+use actix_memberlist_raft::internal::testing::start_here;
 use actix_memberlist_raft::{Raft, RaftError, RaftLeaseStore, Role, Rows, StateMachine};
 use memberlist_tests::{paused, secs};
 use serde::{Deserialize, Serialize};
@@ -80,7 +81,7 @@ fn two_groups_on_the_same_nodes_keep_their_messages_and_snapshots_apart() {
         let start = async |group: &Group<Counter>, i: usize| {
             let disk = Disk::default();
             let voter =
-                register(group, i).voter("simulated").log_size(1000).start_here(move || disk.connect());
+                start_here(register(group, i).voter("simulated").log_size(1000), move || disk.connect());
             group.processes[i].program.run(voter).await.unwrap().unwrap()
         };
         let _voters = [start(&group, 0).await, start(&group, 1).await, start(&group, 2).await];

@@ -3,9 +3,9 @@
 use std::ops::Range;
 
 use actix_memberlist_raft::Rows;
-use actix_memberlist_raft::testing::openraft::storage::{RaftLogStorage, RaftLogStorageExt};
-use actix_memberlist_raft::testing::openraft::{EntryPayload, RaftLogReader, Vote};
-use actix_memberlist_raft::testing::{self, Log};
+use actix_memberlist_raft::internal::testing::openraft::storage::{RaftLogStorage, RaftLogStorageExt};
+use actix_memberlist_raft::internal::testing::openraft::{EntryPayload, RaftLogReader, Vote};
+use actix_memberlist_raft::internal::testing::{self, Log};
 use memberlist_tests::campaign::seeds;
 use memberlist_tests::paused;
 use rand::rngs::Xoshiro256PlusPlus;

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use actix_memberlist::{Cluster, Config};
 use actix_memberlist_raft::RowChange::CompareAndSwap;
-use actix_memberlist_raft::testing::openraft::StorageError;
-use actix_memberlist_raft::testing::openraft::testing::log::{StoreBuilder, Suite};
-use actix_memberlist_raft::testing::redb::{Database, TableDefinition};
-use actix_memberlist_raft::testing::{self, Log, Machine, Types};
+use actix_memberlist_raft::internal::testing::openraft::StorageError;
+use actix_memberlist_raft::internal::testing::openraft::testing::log::{StoreBuilder, Suite};
+use actix_memberlist_raft::internal::testing::redb::{Database, TableDefinition};
+use actix_memberlist_raft::internal::testing::{self, Log, Machine, Types};
 use actix_memberlist_raft::{RaftLeaseStore, Rows, Voter, VoterError};
 use memberlist_tests::directory::Directory;
 use memberlist_tests::loopback::{WAIT_LIMIT, local, patient, real, started};

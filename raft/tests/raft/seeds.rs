@@ -1,5 +1,6 @@
 //! The test's seed determines the voter ids in a simulation, and nowhere else.
 
+use actix_memberlist_raft::internal::testing::start_here;
 use actix_memberlist_raft::{Raft, Rows};
 use memberlist_tests::loopback::{WAIT_LIMIT, local, real, started};
 use memberlist_tests::paused;
@@ -45,7 +46,7 @@ mod real_time {
                 let node = started(local("a").rng_seed(1)).await;
                 let raft = Raft::<Rows>::new(&node, ["a"]);
                 let disk = Disk::default();
-                let _voter = raft.voter("simulated").start_here(move || disk.connect()).await.unwrap();
+                let _voter = start_here(raft.voter("simulated"), move || disk.connect()).await.unwrap();
                 raft.voters().status(WAIT_LIMIT).await.voters[0].id.clone().unwrap()
             })
         };

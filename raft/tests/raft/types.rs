@@ -1,5 +1,6 @@
 //! Releases of an application whose state machine types differ: in a voter's file, between voters, and in calls.
 
+use actix_memberlist_raft::internal::testing::start_here;
 use actix_memberlist_raft::{Raft, RaftError, Role, StateMachine, Voter, VoterError};
 use memberlist_tests::log::Log;
 use memberlist_tests::{paused, secs};
@@ -77,7 +78,7 @@ fn handle<S: StateMachine>(group: &Bank, i: usize) -> Raft<S> {
 async fn start<S: StateMachine>(group: &Bank, i: usize) -> Result<Voter, VoterError> {
     let disk = group.disks[i].clone();
     let voter = handle::<S>(group, i).voter("simulated").log_size(group.log_size);
-    group.processes[i].program.run(voter.start_here(move || disk.connect())).await.unwrap()
+    group.processes[i].program.run(start_here(voter, move || disk.connect())).await.unwrap()
 }
 
 /// Restarts a node with another release.

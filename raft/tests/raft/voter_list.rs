@@ -1,6 +1,7 @@
 //! An application's voter list that differs from the group's membership.
 
-use actix_memberlist_raft::{MissingVoters, Raft};
+use actix_memberlist_raft::Raft;
+use actix_memberlist_raft::internal::MissingVoters;
 use memberlist_tests::log::Log;
 use memberlist_tests::secs;
 use tokio::time::sleep;

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use actix_memberlist::internal::at_handler;
 use actix_memberlist::{Cluster, NodeId, Peer};
 
 use super::hashing::HostId;
@@ -92,7 +93,7 @@ fn parse_offer(entry: &Entry) -> Option<Offer> {
 /// Returns a peer handle that addresses a host, which may be on this node.
 pub(crate) fn peer_of(node: &Cluster, host: &HostId) -> Option<Peer> {
     let peer = peer_or_loopback(node, &host.node())?;
-    Some(peer.at(host.number))
+    Some(at_handler(&peer, host.number))
 }
 
 /// Returns a peer handle for the node `id`, which may be this node.

@@ -41,7 +41,7 @@ pub enum RateLimiterError {
     Services(#[from] ServicesError),
 }
 
-actix_memberlist::debug_as_display!(RateLimiterError);
+actix_memberlist::internal::debug_as_display!(RateLimiterError);
 
 impl From<Stopped> for RateLimiterError {
     fn from(stopped: Stopped) -> Self {

@@ -72,7 +72,7 @@ pub struct ClientAddress {
 #[error("invalid proxy {0:?}: expected an IP address, or a network such as 10.0.0.0/8")]
 pub struct InvalidProxy(String);
 
-actix_memberlist::debug_as_display!(InvalidProxy);
+actix_memberlist::internal::debug_as_display!(InvalidProxy);
 
 /// The error for a name that [`ClientAddress::header`] cannot use.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
@@ -81,7 +81,7 @@ actix_memberlist::debug_as_display!(InvalidProxy);
 )]
 pub struct InvalidAddressHeader(String);
 
-actix_memberlist::debug_as_display!(InvalidAddressHeader);
+actix_memberlist::internal::debug_as_display!(InvalidAddressHeader);
 
 impl ClientAddress {
     /// Uses the address of each connection, for a service that clients reach directly. Behind a proxy, all clients

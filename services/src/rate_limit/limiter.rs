@@ -5,7 +5,7 @@ use std::hash::Hasher;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use actix_memberlist::internal::{ask_until, now};
+use actix_memberlist::internal::{ask_until, at_handler, now};
 use actix_memberlist::{Peer, Subscription};
 use siphasher::sip::SipHasher13;
 
@@ -220,7 +220,7 @@ impl RateLimiter {
         }
 
         let time_left = deadline.checked_duration_since(now())?;
-        let owner = node.peer(&id)?.at(handler_number(&state.name));
+        let owner = at_handler(&node.peer(&id)?, handler_number(&state.name));
         owner.ask(&check, time_left).await.ok()
     }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use actix_memberlist::internal::at_handler;
 use actix_memberlist::{Cluster, MemberState, NodeId, Peer, View};
 
 use super::gcra::Nanos;
@@ -87,7 +88,7 @@ impl Owners {
             if id == local_id {
                 reachable.push(Host { id, peer: None });
             } else if let Some(peer) = node.peer(&id) {
-                reachable.push(Host { id, peer: Some(peer.at(handler_number(name))) });
+                reachable.push(Host { id, peer: Some(at_handler(&peer, handler_number(name))) });
             }
         }
         reachable

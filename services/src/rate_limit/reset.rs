@@ -1,6 +1,6 @@
 //! Resets a key on all replicas, because each of them can remember a refusal or hold usage for the owner.
 
-use actix_memberlist::internal::{SortedSet, unlogged};
+use actix_memberlist::internal::{SortedSet, at_handler, unlogged};
 use actix_memberlist::{Cause, Cluster, NotSent, Peer};
 use futures_util::future::join_all;
 use tokio::time::timeout;
@@ -29,7 +29,7 @@ pub enum ResetError {
     Stopped,
 }
 
-actix_memberlist::debug_as_display!(ResetError);
+actix_memberlist::internal::debug_as_display!(ResetError);
 
 impl RateLimiter {
     /// Forgets the usage of `key` on all replicas, so that the key has its whole burst again.
@@ -96,7 +96,7 @@ impl RateLimiter {
 
         // Unlike a request, a one-way message has no deadline, so a stalled replica still gets it. The delivery
         // confirms the reset, because the handler has no queue.
-        let handler = unlogged(peer.at(handler_number(self.name())));
+        let handler = unlogged(at_handler(peer, handler_number(self.name())));
         let sent = handler.send(&reset).map_err(|_| unconfirmed())?;
         match timeout(self.0.state.settings.reset_timeout(), sent).await {
             Ok(Ok(())) => Ok(()),

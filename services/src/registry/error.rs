@@ -24,7 +24,7 @@ pub enum NotFound {
     },
 }
 
-actix_memberlist::debug_as_display!(NotFound);
+actix_memberlist::internal::debug_as_display!(NotFound);
 
 /// The reason why an actor, a subscription, a singleton or a host of keyed actors could not be started.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
@@ -106,7 +106,7 @@ pub enum ServicesError {
     NoKeptState,
 }
 
-actix_memberlist::debug_as_display!(ServicesError);
+actix_memberlist::internal::debug_as_display!(ServicesError);
 
 impl ServicesError {
     pub(crate) fn text(text: &str, why: &'static str) -> Self {

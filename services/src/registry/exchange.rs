@@ -19,13 +19,14 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
+use actix_memberlist::delegate_hooks::Pinged;
 use actix_memberlist::internal::{
-    LibraryHandlers, broadcast_now, now, start_supervisor, update_registry_metrics,
+    LibraryHandlers, broadcast_now, now, spawn, start_supervisor, update_registry_metrics,
 };
 use actix_memberlist::supervisor::{Child, Event, RestartPolicy, Supervisor};
 use actix_memberlist::{
     AskError, BeforeLeave, Cause, Cluster, Export, Member, MemberEvent, Merge, NodeId, NotSent, PeerMessage,
-    Pinged, Replay, SendError, SharedState, Stopped, View, from_bytes, to_bytes,
+    Replay, SendError, SharedState, Stopped, View, from_bytes, to_bytes,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -111,7 +112,7 @@ pub(crate) fn start(registry: &Arc<Registry>) -> Result<(), Stopped> {
 
     // Create the guard outside the task, because the task may be dropped before its first poll.
     let shutdown_guard = ShutdownGuard { registry: registry.clone() };
-    node.spawn(async move {
+    spawn(&node, async move {
         let _shutdown_guard = shutdown_guard;
         let Some(node) = registry.node.upgrade() else { return };
 

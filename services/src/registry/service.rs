@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use actix_memberlist::internal::{self, UnseenFailures};
+use actix_memberlist::internal::{self, UnseenFailures, at_handler};
 use actix_memberlist::{AskError, NodeId, Peer, PeerMessage, SendError, Sent};
 
 use super::availability::{self, Availability};
@@ -152,7 +152,7 @@ impl<M: PeerMessage> Service<M> {
         let peer = if is_local { Some(node.loopback()) } else { node.peer(&self.entry.node) };
 
         match peer {
-            Some(peer) => Ok(peer.at(self.entry.number)),
+            Some(peer) => Ok(at_handler(&peer, self.entry.number)),
             None if node.is_running() => Err(SendError::Gone),
             None => Err(SendError::Stopped),
         }

@@ -412,7 +412,9 @@ impl ScheduleBuilder<Services> {
 
         // A job that cannot be scheduled must not leave its file open.
         task::check_available(&self.services.registry, &self.settings.name)?;
-        self.open_progress().await
+        self.settings.check()?;
+        self.progress_store().open().await.map_err(JobError::Record)?;
+        Ok(())
     }
 
     fn progress_store(&self) -> MapStore {
@@ -423,13 +425,7 @@ impl ScheduleBuilder<Services> {
         MapStore::new(&self.services.registry, &self.settings.name, options)
     }
 
-    pub(crate) async fn open_progress(&self) -> Result<(), JobError> {
-        self.settings.check()?;
-        self.progress_store().open().await.map_err(JobError::Record)?;
-        Ok(())
-    }
-
-    pub(crate) fn spawn<R: JobResult>(
+    fn spawn<R: JobResult>(
         self,
         mut job: impl AsyncFnMut(Run) -> R + 'static,
     ) -> Result<ScheduledJob, JobError> {
@@ -469,7 +465,7 @@ impl ScheduleBuilder<Fenced> {
         self.spawn(job)
     }
 
-    pub(crate) fn spawn<R: JobResult>(
+    fn spawn<R: JobResult>(
         self,
         mut job: impl AsyncFnMut(Run, FencingToken) -> R + 'static,
     ) -> Result<ScheduledJob, JobError> {

@@ -57,7 +57,7 @@ pub enum JobCommandError {
     Stopped(#[from] Stopped),
 }
 
-actix_memberlist::debug_as_display!(JobCommandError);
+actix_memberlist::internal::debug_as_display!(JobCommandError);
 
 impl Services {
     /// Returns the status of the jobs that this replica schedules, ordered by name.

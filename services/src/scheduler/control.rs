@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 
 use actix::Message;
-use actix_memberlist::internal::{LibraryHandlers, SortedMap, lock};
+use actix_memberlist::internal::{LibraryHandlers, SortedMap, lock, spawn};
 use actix_memberlist::{Cluster, Json, PeerMessage, concurrent_handler_fn};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
@@ -215,7 +215,7 @@ fn serve(registry: Weak<Registry>, node: &Cluster) {
 
     // Spawning and serving fail only if the node has stopped.
     let weak_node = node.downgrade();
-    let _ = node.spawn(async move {
+    let _ = spawn(node, async move {
         let Some(node) = weak_node.upgrade() else { return };
         let handler = concurrent_handler_fn(MAX_COMMANDS, handle_command);
         if let Ok(subscription) = LibraryHandlers(&node).serve(handler) {

@@ -44,4 +44,4 @@ pub enum JobError {
     Stopped(#[from] Stopped),
 }
 
-actix_memberlist::debug_as_display!(JobError);
+actix_memberlist::internal::debug_as_display!(JobError);

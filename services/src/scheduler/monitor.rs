@@ -3,9 +3,9 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use actix_memberlist::internal::{LogLimiter, lock, now};
+use actix_memberlist::internal::{LogCause, LogLimiter, lock, now, schedule_metrics};
 use actix_memberlist::metrics::ScheduleMetrics;
-use actix_memberlist::{Cluster, LogCause, NodeId};
+use actix_memberlist::{Cluster, NodeId};
 
 use super::builder::JobSettings;
 use super::control::JobControl;
@@ -63,7 +63,7 @@ pub(super) struct Monitor {
 
 impl Monitor {
     pub(super) fn new(node: &Cluster, settings: &JobSettings) -> Self {
-        let metrics = node.schedule_metrics(&settings.name);
+        let metrics = schedule_metrics(node, &settings.name);
         let obstacles = Obstacles::new(settings.name.clone(), metrics.clone());
         let monitor = Self {
             node: node.view().local().id.clone(),

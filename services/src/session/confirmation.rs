@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use actix_memberlist::{FlushReport, MissingReason};
+use actix_memberlist::shared_values::{FlushReport, MissingReason};
 use tokio::time::Instant;
 
 use super::error::SessionError;

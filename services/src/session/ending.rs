@@ -2,8 +2,9 @@
 //!
 //! A session ends through a [`Revocation`], which also applies to the writes that arrive later.
 
+use actix_memberlist::ShareError;
 use actix_memberlist::internal::Write;
-use actix_memberlist::{MissingReason, ShareError};
+use actix_memberlist::shared_values::MissingReason;
 
 use super::confirmation::confirm;
 use super::error::SessionError;

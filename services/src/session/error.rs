@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use actix_memberlist::internal::{LogLimiter, now};
-use actix_memberlist::{MissingReason, NodeId, SendError, ShareError};
+use actix_memberlist::shared_values::MissingReason;
+use actix_memberlist::{NodeId, SendError, ShareError};
 
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -110,7 +111,7 @@ impl SessionError {
     }
 }
 
-actix_memberlist::debug_as_display!(SessionError);
+actix_memberlist::internal::debug_as_display!(SessionError);
 
 /// Logs failed calls to the session store, because the middleware reports them only as an HTTP status.
 pub(super) struct ErrorLog {

@@ -13,7 +13,8 @@ use std::sync::{RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use actix_memberlist::internal::{LocalCopy, LogLimiter, ignore_poison, now, tolerating_lag};
-use actix_memberlist::{MapEvent, MapEvents, ShareError, SharedMap};
+use actix_memberlist::shared_values::MapEvents;
+use actix_memberlist::{MapEvent, ShareError, SharedMap};
 use futures_util::FutureExt;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

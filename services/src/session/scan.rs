@@ -5,7 +5,8 @@
 //! replica cannot see.
 
 use actix_memberlist::internal::Write;
-use actix_memberlist::{MapEvent, MapEvents, ShareError};
+use actix_memberlist::shared_values::MapEvents;
+use actix_memberlist::{MapEvent, ShareError};
 use futures_util::FutureExt;
 use serde_json::Value;
 use tokio::task::{unconstrained, yield_now};

@@ -9,7 +9,8 @@ use std::sync::Once;
 use std::time::Duration;
 
 use actix_memberlist::internal::{LocalCopy, Write};
-use actix_memberlist::{Cluster, Json, MissingReason, ShareError, SyncState};
+use actix_memberlist::shared_values::{MissingReason, SyncState};
+use actix_memberlist::{Cluster, Json, ShareError};
 
 use super::allow_lists::AllowLists;
 use super::catch_up::CatchUp;

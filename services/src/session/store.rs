@@ -3,8 +3,9 @@
 use std::fmt;
 use std::sync::Arc;
 
-use actix_memberlist::internal::open_with_check;
-use actix_memberlist::{Cluster, MemberState, ReadinessCheck, SendError, SyncState};
+use actix_memberlist::internal::{open_with_check, with_view};
+use actix_memberlist::shared_values::SyncState;
+use actix_memberlist::{Cluster, MemberState, ReadinessCheck, SendError};
 use serde::Serialize;
 use serde_json::{Map, Value};
 use tokio::time::timeout;
@@ -253,7 +254,7 @@ impl ClusterSessionStore {
     }
 
     pub(super) fn has_unreachable_peers(&self) -> bool {
-        self.node.with_view(|view| view.count(MemberState::Suspect) + view.count(MemberState::Dead) > 0)
+        with_view(&self.node, |view| view.count(MemberState::Suspect) + view.count(MemberState::Dead) > 0)
     }
 
     pub(super) fn with_caller(&self, caller: Caller) -> Self {
@@ -263,7 +264,8 @@ impl ClusterSessionStore {
     /// Fails unless the local copy of the sessions is synced with the peers. With an incomplete copy, the store could
     /// accept a session that was logged out. It could also cause the middleware to replace a valid cookie.
     pub(super) fn check_synced(&self) -> Result<(), SessionError> {
-        let has_stopped = !self.node.is_running() || self.node.with_view(|view| view.local().state.is_gone());
+        let has_stopped =
+            !self.node.is_running() || with_view(&self.node, |view| view.local().state.is_gone());
         if has_stopped {
             Err(SessionError::Stopped)
         } else if self.sessions.sync_state().is_synced() {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use actix_memberlist::internal::{ClosingHandler, join_decision};
+use actix_memberlist::internal::{ClosingHandler, join_decision, spawn};
 use actix_memberlist::{Cluster, Stopped};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -44,7 +44,7 @@ impl Handoff {
         let handoff =
             Self { registry: registry.clone(), key: key_of(&claim.entry), claim: claim.state.clone() };
         let node = registry.node.upgrade().ok_or(Stopped)?;
-        node.spawn(handoff.run())
+        spawn(&node, handoff.run())
     }
 
     async fn run(self) {

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
-use actix_memberlist::internal::{Backoff, lock, now, panic_error};
+use actix_memberlist::internal::{Backoff, job_metrics, lock, now, panic_error};
 use actix_memberlist::metrics::JobMetrics;
 use actix_memberlist::{Cluster, NodeId, Stopped};
 use futures_util::FutureExt;
@@ -231,7 +231,7 @@ pub(crate) struct RunCounter {
 
 impl RunCounter {
     pub(crate) fn new(node: &Cluster, name: &str) -> Self {
-        let metrics = node.job_metrics(name);
+        let metrics = job_metrics(node, name);
         for event in ["started", "finished", "interrupted", "panicked"] {
             lock(&metrics).events.entry(event).or_default();
         }

@@ -1,8 +1,9 @@
 //! Delays singletons, scheduled jobs and keyed actors until the node has joined the cluster. Before it has
 //! joined, the node cannot know whether a peer does the same work.
 
-use actix_memberlist::internal::{Decision, is_barred_from_work, join_decision};
-use actix_memberlist::{Cluster, JoinState, LogCause};
+use actix_memberlist::Cluster;
+use actix_memberlist::discover::JoinState;
+use actix_memberlist::internal::{Decision, LogCause, is_barred_from_work, join_decision};
 
 /// Decides whether the node may take work, and logs the reason while the node has not joined.
 #[derive(Default)]

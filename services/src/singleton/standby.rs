@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use actix::Recipient;
+use actix_memberlist::internal::spawn;
 use actix_memberlist::{Cluster, NodeId, PeerMessage, Stopped, View};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -163,7 +164,7 @@ impl Standby {
     /// Starts waiting after `delay`, and sends the claim to `responder`. The wait ends early if `responder` is closed.
     fn spawn(self, delay: Duration, mut responder: oneshot::Sender<ClaimResult>) -> Result<(), Stopped> {
         let node = self.services.registry.node.upgrade().ok_or(Stopped)?;
-        node.spawn(async move {
+        spawn(&node, async move {
             let delayed_claim = async {
                 if !delay.is_zero() {
                     sleep(delay).await;

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use actix_memberlist::internal::spawn;
 use actix_memberlist::{AskError, Cause, Cluster, NodeId, NotSent, SendError, Sent, WeakCluster};
 use tokio::time::Instant;
 
@@ -61,7 +62,7 @@ pub(super) fn sync_hubs(publisher: &Arc<Publisher>, node: &Cluster) -> Option<Se
     // Spawn without the lock. If the node has stopped, the task is dropped immediately, and its `Drop` takes
     // the lock.
     for task in tasks {
-        let _ = node.spawn(task.run(node.downgrade()));
+        let _ = spawn(node, task.run(node.downgrade()));
     }
     last_notice
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use actix_memberlist::internal::{LogLimiter, lock};
+use actix_memberlist::internal::{LogLimiter, lock, with_view};
 use actix_memberlist::{Cluster, MemberState, NodeId};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -60,7 +60,7 @@ impl<P> Common<P> {
     /// attribute the previous instance's messages to the new instance, and report them as missed.
     pub(super) fn awaits_new_instance(&self, node: &Cluster, hub_node: &NodeId) -> bool {
         let instance = *lock(&self.instance);
-        node.with_view(|view| {
+        with_view(node, |view| {
             let local = view.local();
             let has_rejoined = instance.is_some_and(|run| run != local.id.run());
             let has_left = local.state == MemberState::Left;

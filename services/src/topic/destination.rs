@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use actix_memberlist::internal::{unlogged, view_changes};
+use actix_memberlist::internal::{at_handler, unlogged, view_changes, with_view};
 use actix_memberlist::{Cluster, NodeId, Peer, SendError, Sent, TraceContext};
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -157,7 +157,7 @@ impl Destination {
             return false;
         }
 
-        let is_unreachable = node.with_view(|view| view.is_unreachable(self.node.name()));
+        let is_unreachable = with_view(node, |view| view.is_unreachable(self.node.name()));
         if !is_unreachable {
             self.reachable_in_revision = Some(revision);
         }
@@ -234,7 +234,8 @@ impl Destination {
             let is_local = node.view().local().id == self.node;
             let peer = if is_local { Some(node.loopback()) } else { node.peer(&self.node) };
             // Notices are not traced, and a message has the context of its `publish` call.
-            self.peer = peer.map(|peer| unlogged(peer).at(self.hub_number).with_trace_context(None));
+            self.peer =
+                peer.map(|peer| at_handler(&unlogged(peer), self.hub_number).with_trace_context(None));
         }
         self.peer.as_ref().ok_or(SendError::Gone)
     }

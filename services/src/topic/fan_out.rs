@@ -25,7 +25,7 @@ use std::thread::{self, ThreadId};
 use std::time::Instant;
 
 use actix::Recipient;
-use actix_memberlist::internal::{FlowGate, LogLimiter, TopicCounters, lock, now};
+use actix_memberlist::internal::{FlowGate, LogLimiter, TopicCounters, lock, now, spawn};
 use actix_memberlist::{NodeId, WeakCluster};
 
 use super::backlog::{Backlog, Batch, Cursor};
@@ -340,7 +340,7 @@ impl<M: Send + Sync + 'static> FanOut<M> {
     fn spawn_on_node(&self, task: impl Future<Output = ()> + Send + 'static) {
         // No task is needed after the node has stopped, because the subscriptions end then.
         if let Some(node) = self.node.upgrade() {
-            let _ = node.spawn(task);
+            let _ = spawn(&node, task);
         }
     }
 

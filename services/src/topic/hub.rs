@@ -12,8 +12,9 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use actix::Recipient;
-use actix_memberlist::internal::{SavedSpan, lock, now, report_unreadable};
-use actix_memberlist::{FromPeer, NodeId, PeerMessage, from_bytes, to_bytes};
+use actix_memberlist::internal::{SavedSpan, lock, now, report_unreadable, spawn};
+use actix_memberlist::peer_messages::FromPeer;
+use actix_memberlist::{NodeId, PeerMessage, from_bytes, to_bytes};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
@@ -242,7 +243,7 @@ impl<M: PeerMessage + Sync> Hub<M> {
         let merge = Merge::new(publishers.len());
         let responses =
             publishers.into_iter().map(|id| PublishingTimes::fetch(&node, id, &self.topic)).collect();
-        node.spawn(self.clone().run_merge(responses)).ok()?;
+        spawn(&node, self.clone().run_merge(responses)).ok()?;
         Some(Box::new(merge))
     }
 

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
 use actix::Recipient;
-use actix_memberlist::internal::{LogLimiter, lock, now, serve_topic, topic_counters};
+use actix_memberlist::internal::{LogLimiter, lock, now, serve_in_place, serve_topic, topic_counters};
 use actix_memberlist::{Cluster, NodeId, PeerMessage, Stopped, Subscription, WeakCluster};
 use tokio::sync::Notify;
 
@@ -247,7 +247,7 @@ fn register_hub<M: PeerMessage + Sync>(
     let install_handlers = |node: &Cluster, number| {
         let receiver = hub.clone();
         let on_notice = move |notice| receiver.on_retention_notice(notice);
-        retention_handler = Some(node.serve_in_place(number, on_notice)?);
+        retention_handler = Some(serve_in_place(node, number, on_notice)?);
 
         let receiver = hub.clone();
         let on_publication = move |publication, bytes| receiver.receive(publication, bytes);

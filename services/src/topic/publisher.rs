@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use actix_memberlist::internal::{LogLimiter, TopicCounters, has_version_5, lock};
+use actix_memberlist::internal::{LogLimiter, TopicCounters, has_version_5, lock, max_ordered, send_encoded};
 use actix_memberlist::{Cause, Cluster, NodeId, NotSent, PeerMessage, SendError, Sent, TraceContext};
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -116,12 +116,12 @@ impl PublisherState {
         }
 
         // Include the local limit, because the message may later be replayed to hubs that are not known yet.
-        let mut link_limit = node.loopback().max_ordered();
+        let mut link_limit = max_ordered(&node.loopback());
         for destination in &mut self.destinations {
             if destination.is_present
                 && let Ok(peer) = destination.peer(node)
             {
-                link_limit = link_limit.min(peer.max_ordered());
+                link_limit = link_limit.min(max_ordered(peer));
             }
         }
         max_piece(link_limit)
@@ -212,7 +212,7 @@ impl Publisher {
             topic,
             other_kinds,
             has_warned: false,
-            send_encoded: |peer, bytes| peer.send_encoded::<Publication<M>>(bytes),
+            send_encoded: |peer, bytes| send_encoded::<Publication<M>>(peer, bytes),
         };
 
         Self { state: Mutex::new(state), common, counters, is_scheduled: AtomicBool::new(false) }

@@ -39,7 +39,7 @@ pub enum Missed {
     NotSent(NotSent),
 }
 
-actix_memberlist::debug_as_display!(Missed);
+actix_memberlist::internal::debug_as_display!(Missed);
 
 /// The result of sending a message that was held back while its hub caught up. Holds one delivery future per
 /// piece of the message, or the send error.

@@ -13,9 +13,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use actix_memberlist::internal::{
-    LibraryHandlers, LinkObserver, has_version_5, lock, now, observe_links, spawn_supervised,
+    LibraryHandlers, LinkObserver, has_version_5, lock, now, observe_links, serve_in_place, spawn_supervised,
 };
-use actix_memberlist::{Cluster, FromPeer, NodeId, PeerMessage, Stopped, channel};
+use actix_memberlist::peer_messages::FromPeer;
+use actix_memberlist::{Cluster, NodeId, PeerMessage, Stopped, channel};
 use futures_util::future::OptionFuture;
 use tokio::task::yield_now;
 use tokio::time::timeout;
@@ -54,7 +55,7 @@ pub(crate) fn start(registry: &Arc<Registry>, node: &Cluster) -> Result<(), Stop
             lock(&NodeTopics::of(&registry).departures).on_finished(from, msg, now());
         }
     };
-    node.serve_in_place(DEFAULT_HANDLER, on_finished)?.detach();
+    serve_in_place(node, DEFAULT_HANDLER, on_finished)?.detach();
 
     let services = registry.clone();
     spawn_supervised(node, "topics", move || Box::pin(run(services.clone())))?;

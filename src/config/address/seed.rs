@@ -126,7 +126,6 @@ fn check_unicast(ip: IpAddr) -> Result<IpAddr, InvalidAddress> {
 }
 
 /// Returns whether `name` is a DNS SRV name of the form `_service._proto.domain` (RFC 2782).
-#[doc(hidden)]
 pub fn is_service(name: &str) -> bool {
     let has_underscore = |label: &str| label.len() > 1 && label.starts_with('_');
     let mut labels = name.split('.');

@@ -11,8 +11,6 @@ use crate::membership::{Evidence, Member, NodeId};
 use crate::util::reasons::reasons;
 use crate::wire::message::{Alive, Message};
 
-old_names!(detector::probe::action);
-
 /// An action that the failure detector asks the node to perform, or an event that it reports to the node.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {

@@ -13,6 +13,14 @@ mod memory;
 
 const SEEDS: u64 = 300;
 
+impl LwwMap {
+    /// Applies a write, and returns whether it was stored.
+    pub(crate) fn merge(&mut self, write: Write, room: usize) -> Result<bool, NoRoom> {
+        let applied = self.apply(write, room)?;
+        Ok(!matches!(applied, Applied::Outdated | Applied::Expired))
+    }
+}
+
 /// Creates and stores a local write, and returns it.
 fn put(map: &mut LwwMap, key: &[u8], value: Option<&[u8]>, now: u64) -> Write {
     let write = map.write(key, value, now);
@@ -140,8 +148,12 @@ fn full_map_refuses_only_what_makes_it_grow() {
     let mut map = LwwMap::default();
     put(&mut map, b"k", Some(b"abc"), 1);
     let before = map.clone();
-    assert_eq!(map.merge(map.write(b"k", Some(b"abcde"), 2), 1), Err(NoRoom(2)));
-    assert_eq!(map.merge(map.write(b"new", None, 2), 0), Err(NoRoom(OVERHEAD + 3)));
+    for write in [map.write(b"k", Some(&[0; 100]), 2), map.write(b"new", None, 2)] {
+        let mut grown = map.clone();
+        grown.merge(write.clone(), usize::MAX).unwrap();
+        let growth = grown.memory() - map.memory();
+        assert_eq!(map.merge(write, growth - 1), Err(NoRoom(growth)));
+    }
     assert_eq!(map, before);
     assert_eq!(map.merge(map.write(b"k", Some(b"xyz"), 2), 0), Ok(true));
     assert_eq!(map.merge(map.write(b"k", None, 3), 0), Ok(true));

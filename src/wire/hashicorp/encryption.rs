@@ -18,8 +18,6 @@ use crate::keyring::Key;
 use crate::wire::WireError;
 use crate::wire::encryption::{Cipher, TAG};
 
-old_names!(wire::hashicorp::encryption);
-
 /// Number of recent nonces remembered to detect replays.
 pub const RECENT: usize = 4096;
 

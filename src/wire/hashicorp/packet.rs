@@ -16,8 +16,6 @@ use crate::wire::WireError;
 use crate::wire::packet::header::CRC;
 use crate::wire::packet::packing::{MAX_PARTS, PacketMessages};
 
-old_names!(wire::hashicorp::packet);
-
 /// Size of the header of an encrypted stream message, in bytes. The header holds the message kind and the
 /// length.
 pub(super) const ENCRYPTED_HEADER_LEN: usize = 5;

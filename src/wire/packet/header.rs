@@ -21,8 +21,6 @@ use smallvec::SmallVec;
 use crate::config::ConfigError;
 use crate::wire::WireError;
 
-old_names!(wire::packet::header);
-
 /// The first byte of every packet and stream in version 1 of the native format.
 pub const WIRE: u8 = 0xB1;
 

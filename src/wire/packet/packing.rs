@@ -15,8 +15,6 @@ use crate::wire::message::Message;
 use crate::wire::native::DoesNotFit;
 use crate::wire::{Wire, WireError, native};
 
-old_names!(wire::packet::packing);
-
 /// Overhead per message in a packet, in bytes.
 pub const PART_OVERHEAD: usize = 2;
 

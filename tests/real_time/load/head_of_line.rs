@@ -23,7 +23,8 @@ use std::{
 
 use actix::{Actor, Arbiter, Context, Handler, Message, ResponseFuture};
 use actix_memberlist::network::memory::Link;
-use actix_memberlist::{Cluster, Config, MemberEvent, NodeId, Peer, PeerMessage, Replay, Until, Upload};
+use actix_memberlist::peer_messages::Upload;
+use actix_memberlist::{Cluster, Config, MemberEvent, NodeId, Peer, PeerMessage, Replay, Until};
 use allocation_counter::measure;
 use bytes::Bytes;
 use futures_util::future::join_all;

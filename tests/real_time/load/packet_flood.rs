@@ -14,9 +14,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actix_memberlist::{
-    Cluster, ClusterBuilder, Config, EncryptionMode, Evidence, Key, MemberState, NodeId, Until,
-};
+use actix_memberlist::cluster_keys::EncryptionMode;
+use actix_memberlist::member_info::Evidence;
+use actix_memberlist::{Cluster, ClusterBuilder, Config, Key, MemberState, NodeId, Until};
 use bytes::Bytes;
 use memberlist_protocol::membership::Member;
 use memberlist_protocol::membership::member::MAX_NAME;

@@ -9,13 +9,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actix_memberlist::Cluster;
 use memberlist_tests::http::{Connection, http};
-use memberlist_tests::loopback::patient;
 use memberlist_tests::process::Process;
 use memberlist_tests::programs;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
 use serde_json::Value;
 
 /// Timeout for each wait.
@@ -146,41 +143,4 @@ fn axum_service_on_plain_tokio_leaves_at_each_stop_and_loses_no_write() {
     println!("stops under load took {ends:?}");
     // A server waits half a minute for connections that are not closed.
     assert!(ends[STOPS / 2] < Duration::from_secs(5), "{ends:?}");
-}
-
-/// Sends SIGTERM to this process repeatedly until `done` completes, because the time at which the node
-/// installs its signal handler is unknown.
-async fn terminate_until<T>(done: impl Future<Output = T>) -> T {
-    // Install a handler, so that the signal does not terminate the process.
-    let _listens = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate()).unwrap();
-    let mut done = std::pin::pin!(done);
-    loop {
-        match tokio::time::timeout(Duration::from_millis(50), &mut done).await {
-            Ok(done) => return done,
-            Err(_) => kill(Pid::this(), Signal::SIGTERM).unwrap(),
-        }
-    }
-}
-
-#[test]
-fn shutdown_stops_waiting_after_a_second_signal_or_when_the_node_stops() {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async {
-        let start = || Cluster::builder("a").config(patient()).bind_addr("127.0.0.1:0").start();
-        let node = start().await.unwrap();
-        let hour = Duration::from_secs(3600);
-        let report =
-            terminate_until(node.shutdown_on_signal(hour, std::future::pending::<()>)).await.unwrap();
-        assert!(report.announced && !node.is_running());
-        let again = node.shutdown_on_signal(hour, std::future::pending::<()>).await;
-        assert!(again.unwrap_err().to_string().contains("stopped"));
-
-        let node = start().await.unwrap();
-        let ended = terminate_until(node.shutdown_on_signal(hour, || node.shutdown())).await;
-        let error = ended.unwrap_err().to_string();
-        assert!(
-            error.contains("stopped"),
-            "expected an error because the node stopped with open requests: {error}"
-        );
-    });
 }

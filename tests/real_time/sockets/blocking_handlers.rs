@@ -4,7 +4,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use actix::{Actor, Arbiter, AtomicResponse, Context, Handler, Message, System, WrapFuture};
-use actix_memberlist::{Broadcast, MemberEvent, PeerMessage, Replay, Until, UserBytes, handler_fn};
+use actix_memberlist::delegate_hooks::UserBytes;
+use actix_memberlist::{Broadcast, MemberEvent, PeerMessage, Replay, Until, handler_fn};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{FutureExt, StreamExt};

@@ -3,8 +3,8 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 
-use actix_memberlist::discover::FromDns;
-use actix_memberlist::{ClusterBuilder, Config, DnsResolver, JoinError, Resolver, SystemResolver, Until};
+use actix_memberlist::discover::{FromDns, JoinError, Resolver};
+use actix_memberlist::{ClusterBuilder, Config, DnsResolver, SystemResolver, Until};
 use hickory_proto::rr::RecordType;
 use memberlist_tests::dns::DnsServer;
 use memberlist_tests::loopback::{WAIT_LIMIT, dead_port, local, patient, port, real, started, wait_until};
@@ -104,7 +104,7 @@ fn name_with_both_address_families_is_joined_through_either() {
 
         // Test the opposite case if IPv6 is available.
         if TcpListener::bind((V6, 0)).is_ok() {
-            let six = |name| using(&dns, name).bind((V6, 0).into());
+            let six = |name| using(&dns, name).bind_addr((V6, 0));
             let (c, d) = (started(six("c")).await, started(six("d")).await);
             d.join(&[&format!("both.example:{}", port(&c))]).await.expect("IPv6 answers");
         }

@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
 
 use actix::{Arbiter, Message, Recipient};
+use actix_memberlist::internal::spawn;
 use actix_memberlist::{Cluster, PeerMessage, handler_fn};
 use actix_memberlist_services::{Services, Topic, TopicEvent};
 use memberlist_tests::loopback::{local, real, started, wait_until};
@@ -104,7 +105,7 @@ fn many_subscribers_work_on_plain_tokio() {
 fn task_that_keeps_the_nodes_thread_is_reported_as_the_longest_stall() {
     real(async {
         let node = started(local("a")).await;
-        node.spawn(async { std::thread::sleep(ms(120)) }).unwrap();
+        spawn(&node, async { std::thread::sleep(ms(120)) }).unwrap();
         wait_until("the stall", || node.metrics().longest_stall >= ms(120)).await;
     });
 }

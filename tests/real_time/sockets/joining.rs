@@ -3,7 +3,8 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 
-use actix_memberlist::{Cluster, Config, JoinError, Refusal, StartError};
+use actix_memberlist::discover::{JoinError, Refusal};
+use actix_memberlist::{Cluster, Config, StartError};
 use memberlist_protocol::wire::packet::header::Envelope;
 use memberlist_protocol::wire::stream::{OTHER_WIRE, StreamKind};
 use memberlist_tests::loopback::{dead_port, local, port, real, started, wait_until};
@@ -20,8 +21,8 @@ async fn mapped_source_address_is_checked_as_its_ipv4_address() {
         let cidrs_allowed = Some(nets.iter().map(|net| net.parse().expect("a network")).collect());
         Cluster::builder("a")
             .config(Config { cidrs_allowed, ..Config::lan() })
-            .bind("[::]:0".parse().expect("an address"))
-            .advertise("127.0.0.1:0".parse().expect("an address"))
+            .bind_addr("[::]:0")
+            .advertise_addr("127.0.0.1:0")
             .plaintext()
             .start()
     };
@@ -107,11 +108,7 @@ async fn a_join_of_a_node_with_a_later_wire_version_fails_with_that_reason() {
 
 #[actix::test]
 async fn node_listening_off_loopback_needs_a_key_though_it_advertises_loopback() {
-    let builder = || {
-        Cluster::builder("a")
-            .bind("0.0.0.0:0".parse().expect("an address"))
-            .advertise("127.0.0.1:0".parse().expect("an address"))
-    };
+    let builder = || Cluster::builder("a").bind_addr("0.0.0.0:0").advertise_addr("127.0.0.1:0");
     let Err(StartError::Config(error)) = builder().start().await else { panic!("it starts") };
     assert_eq!(error.field, "key");
     let node = builder().plaintext().start().await.expect("the node should start");
@@ -126,7 +123,8 @@ fn a_thousand_seeds_on_loopback_of_which_half_refuse_are_joined() {
         let (dead, alive) = (dead_port(), port(&a));
         let seeds: Vec<String> =
             (0..1000).map(|i| format!("127.0.0.1:{}", if i % 2 == 0 { dead } else { alive })).collect();
-        let joined = b.join_seeds(&seeds).await.expect("node a should respond");
+        let seeds: Vec<_> = seeds.iter().map(String::as_str).collect();
+        let joined = b.join(&seeds).await.expect("node a should respond");
         assert_eq!(joined.reached.len(), 1);
         let first = joined.failed.iter().find(|(_, error)| !matches!(error, JoinError::Unreachable(..)));
         assert_eq!((joined.failed.len(), first), (500, None));

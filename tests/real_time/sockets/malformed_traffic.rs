@@ -6,10 +6,9 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
-use actix_memberlist::{
-    Broadcast, Cluster, Config, InboxMetrics, Member, MemberEvent, MemberState, NodeId, Replay, Until,
-    Versions,
-};
+use actix_memberlist::member_info::Versions;
+use actix_memberlist::metrics::InboxMetrics;
+use actix_memberlist::{Broadcast, Cluster, Config, Member, MemberEvent, MemberState, NodeId, Replay, Until};
 use bytes::Bytes;
 use futures_util::{FutureExt, Stream, StreamExt};
 use memberlist_protocol::membership::PackedTags;
@@ -35,8 +34,8 @@ fn received_events(events: &mut (impl Stream<Item = MemberEvent> + Unpin)) -> Ve
 }
 
 async fn start(name: &str, config: Config) -> Cluster {
-    let loopback = "127.0.0.1:0".parse().unwrap();
-    let node = Cluster::builder(name).config(config).label(LABEL).bind(loopback);
+    let loopback = "127.0.0.1:0";
+    let node = Cluster::builder(name).config(config).label(LABEL).bind_addr(loopback);
     node.start().await.unwrap()
 }
 
@@ -246,7 +245,7 @@ fn useless(about: &Member, other: &Member) -> Vec<Message> {
 const RIVAL: &str = "127.0.0.1:9";
 
 fn no_versions() -> Versions {
-    let nobody = actix_memberlist::VersionRange { min: 0, max: 0, current: 0 };
+    let nobody = actix_memberlist::member_info::VersionRange { min: 0, max: 0, current: 0 };
     Versions { protocol: nobody, delegate: nobody }
 }
 

@@ -37,16 +37,16 @@ fn start_binds_nothing_if_the_tcp_or_udp_port_is_in_use() {
         };
         let at = free_port();
         let datagrams = UdpSocket::bind(at).expect("the address should be free");
-        busy(local("n").bind(at).start().await, at);
+        busy(local("n").bind_addr(at).start().await, at);
         let streams = TcpListener::bind(at).expect("the node should release the port");
         drop(datagrams);
-        busy(local("n").bind(at).start().await, at);
+        busy(local("n").bind_addr(at).start().await, at);
         drop(UdpSocket::bind(at).expect("the node should release the port"));
         drop(streams);
-        let node = local("n").bind(at).start().await.expect("the address should be free");
-        busy(local("other").bind(at).start().await, at);
+        let node = local("n").bind_addr(at).start().await.expect("the address should be free");
+        busy(local("other").bind_addr(at).start().await, at);
         node.shutdown().await;
-        let again = local("n").bind(at).start().await.expect("shutdown should release the port");
+        let again = local("n").bind_addr(at).start().await.expect("shutdown should release the port");
         again.shutdown().await;
     });
 }
@@ -80,7 +80,7 @@ fn port_0_is_one_port_for_datagrams_and_streams_over_ipv4_and_ipv6() {
                 let bind = SocketAddr::new(ip, 0);
                 Cluster::builder(name)
                     .config(patient())
-                    .bind(bind)
+                    .bind_addr(bind)
                     .start()
                     .await
                     .expect("the node should start")
@@ -120,10 +120,15 @@ fn stalled_actor_is_reported_and_lowers_node_health() {
         let bind: SocketAddr = ([127, 0, 0, 1], 0).into();
         let a = Cluster::builder("a")
             .config(config.clone())
-            .bind(bind)
+            .bind_addr(bind)
             .network(Altered(SystemNetwork, BlockingRead(stick.clone())));
         let a = a.start().await.expect("the node should start");
-        let b = Cluster::builder("b").config(config).bind(bind).start().await.expect("the node should start");
+        let b = Cluster::builder("b")
+            .config(config)
+            .bind_addr(bind)
+            .start()
+            .await
+            .expect("the node should start");
         b.join(&[&a.view().local().addr.to_string()]).await.expect("the join should succeed");
         let mut told = node_events(&a);
         stick.store(true, Relaxed);
@@ -156,7 +161,7 @@ fn node_starts_and_leaves_without_any_actix_system() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     runtime.expect("a runtime").block_on(async {
         let (a, b) = (local("a").start().await.expect("a node"), local("b").start().await.expect("a node"));
-        b.join_seeds([a.view().local().addr.to_string()]).await.expect("the join succeeds");
+        b.join(&[&a.view().local().addr.to_string()]).await.expect("the join succeeds");
         assert_eq!(a.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
         assert!(b.leave(WAIT_LIMIT).await.expect("the node is running").announced);
         b.shutdown().await;

@@ -90,8 +90,8 @@ fn channel_outlives_the_arbiter_that_has_answered_first() {
 #[cfg(target_os = "linux")]
 fn keyless_nodes_on_other_loopback_addresses_know_their_senders() {
     real(async {
-        let handler = started(local("handler").bind(([127, 0, 0, 2], 0).into())).await;
-        let caller = started(local("caller").bind(([127, 0, 0, 3], 0).into())).await;
+        let handler = started(local("handler").bind_addr("127.0.0.2:0")).await;
+        let caller = started(local("caller").bind_addr("127.0.0.3:0")).await;
         handler
             .serve_requests(handler_fn(async |request: Request<Double>| 2 * request.msg.0))
             .unwrap()

@@ -9,9 +9,12 @@ use std::thread::Thread;
 use std::time::Instant;
 
 use actix::{Actor, Arbiter, Context, Handler, Message, ResponseFuture, System};
+use actix_memberlist::member_info::UpdateError;
+use actix_memberlist::peer_messages::Upload;
+use actix_memberlist::shared_values::Shared;
 use actix_memberlist::{
-    AskError, Broadcast, Cluster, Key, MemberEvent, NotSent, Peer, PeerMessage, Replay, Select, Shared,
-    SharedValue, Until, UpdateError, Upload,
+    AskError, Broadcast, Cluster, Key, MemberEvent, NotSent, Peer, PeerMessage, Replay, Select, SharedValue,
+    Until,
 };
 use futures_util::{Stream, StreamExt};
 use memberlist_tests::loopback::{WAIT_LIMIT, local, started};
@@ -226,7 +229,6 @@ async fn all_calls(other: Cluster) {
     let node = started(local("caller").key(key).share_value(&highest)).await;
     let seed = other.view().local().addr;
     node.join(&[&seed.to_string()]).await.expect("the join should succeed");
-    node.join_seeds([seed.to_string()]).await.expect("the join should succeed");
     assert_eq!(node.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
     assert_eq!(node.ready(Until::Settled { quiet: ms(1) }, WAIT_LIMIT).await, Ok(true));
     let mut events = node.events(Replay::Snapshot);

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use actix_memberlist::Cluster;
-use actix_memberlist_raft::testing::redb::{
+use actix_memberlist_raft::internal::testing::redb::{
     Database, ReadableDatabase, ReadableTable, TableDefinition, TableHandle,
 };
 use actix_memberlist_raft::{RaftLeaseStore, RowChange, Voter};

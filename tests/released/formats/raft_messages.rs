@@ -1,7 +1,7 @@
 //! The messages and records of Raft. That crate has no unit tests, because openraft is slow to compile.
 
 use actix_memberlist::{Config, MessageType, PeerMessage};
-use actix_memberlist_raft::testing::{TypeVisitor, handler_id, visit_types};
+use actix_memberlist_raft::internal::testing::{TypeVisitor, handler_id, visit_types};
 use actix_memberlist_raft::{RaftLeaseStore, Rows, StateMachine};
 use memberlist_catalog::{Catalog, message};
 use memberlist_tests::{World, paused};

@@ -51,7 +51,7 @@ async fn rejoin(file: &[u8]) -> (String, Vec<String>) {
     let world = World::new(2, Config::lan());
     let mut peers = Vec::new();
     for peer in &snapshot.peers {
-        let builder = world.renamed(peers.len() + 1, &peer.name).bind(peer.addr);
+        let builder = world.renamed(peers.len() + 1, &peer.name).bind_addr(peer.addr);
         peers.push(builder.label("shop").accept_labels(["market".to_owned()]).start().await.unwrap());
     }
     peers[1].join(&[&snapshot.peers[0].addr.to_string()]).await.unwrap();
@@ -59,7 +59,8 @@ async fn rejoin(file: &[u8]) -> (String, Vec<String>) {
     let store = MemoryStore::new();
     store.put(Some(file.to_vec()));
     let address = SocketAddr::new(snapshot.peers[0].addr.ip(), 7000);
-    let node = world.renamed(0, "a").bind(address).label("shop").memory_store(&store).start().await.unwrap();
+    let node =
+        world.renamed(0, "a").bind_addr(address).label("shop").memory_store(&store).start().await.unwrap();
     assert_eq!(node.ready(Until::Members(3), TIMEOUT).await, Ok(true));
     assert!(node.view().local().incarnation > snapshot.incarnation);
     node.labels()

@@ -6,7 +6,7 @@ use std::error::Error;
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
-use actix_memberlist::{Cluster, Config, PeerMessage, Until, handler_fn};
+use actix_memberlist::{MapOptions, Cluster, Config, PeerMessage, Until, handler_fn};
 use actix_memberlist_services::{Keyed, Services};
 use serde::{Deserialize, Serialize};
 
@@ -80,8 +80,8 @@ struct Price(String);
 
 /// Writes a price on node `a`, and reads it back through an async handler on node `b`.
 async fn shared_map_and_function(a: &Cluster, b: &Cluster) -> Outcome {
-    a.shared_map::<String, u32>("prices").await?.insert("tea".into(), 3)?;
-    let prices = b.shared_map::<String, u32>("prices").await?;
+    a.shared_map_with::<String, u32>("prices", MapOptions::new()).await?.insert("tea".into(), 3)?;
+    let prices = b.shared_map_with::<String, u32>("prices", MapOptions::new()).await?;
     let _serving = b.serve(handler_fn(async move |Price(item)| prices.get(&item)))?;
     let peer = a.peers().pop().ok_or("no peer")?;
     assert_eq!(peer.ask(&Price("tea".into()), LIMIT).await?, Some(3));

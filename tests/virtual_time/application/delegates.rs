@@ -7,9 +7,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use actix::{Actor, ActorContext, Context, Handler, ResponseFuture};
-use actix_memberlist::{
-    Admit, Cluster, Config, Export, JoinError, MemberState, Merge, Refusal, SharedState, Until,
-};
+use actix_memberlist::delegate_hooks::Admit;
+use actix_memberlist::discover::{JoinError, Refusal};
+use actix_memberlist::{Cluster, Config, Export, MemberState, Merge, SharedState, Until};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use memberlist_tests::log::Log;
@@ -300,7 +300,7 @@ fn admission_is_checked_once_per_join_and_again_after_a_restart() {
             .wait_until(TIMEOUT * 6, |w| w.state(0, 3) == Some(MemberState::Dead))
             .await
             .expect("node 3 should be declared dead");
-        world.nodes[3] = world.builder(3).seed(99).start().await.expect("restart failed");
+        world.nodes[3] = world.builder(3).rng_seed(99).start().await.expect("restart failed");
         world.nodes[3].join(&["10.0.0.2:7946"]).await.expect("join failed");
         world
             .wait_until(TIMEOUT, |w| w.state(0, 3) == Some(MemberState::Alive))

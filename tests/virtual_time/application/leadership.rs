@@ -16,7 +16,12 @@ fn oldest(node: &Cluster) -> Option<String> {
 
 /// Returns the nodes that consider themselves the leader and see a majority of all nodes.
 fn leaders(world: &World) -> Vec<usize> {
-    let leads = |node: &Cluster| node.is_oldest() && 2 * node.view().alive_count() > world.nodes.len();
+    let leads = |node: &Cluster| {
+        let view = node.view();
+        let is_oldest = view.oldest().is_some_and(|oldest| oldest.id == view.local().id);
+        let has_majority = 2 * view.alive_count() > world.nodes.len();
+        is_oldest && has_majority && node.join_state().is_ready() && node.is_in_touch()
+    };
     (0..world.nodes.len()).filter(|i| leads(&world.nodes[*i])).collect()
 }
 

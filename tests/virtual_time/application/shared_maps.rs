@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use actix_memberlist::metrics::MapMetrics;
+use actix_memberlist::shared_values::Shareable;
 use actix_memberlist::{
-    Cluster, Config, MapOptions, MemberState, SendError, ShareError, Shareable, SharedMap, Stopped, Until,
-    Wire,
+    Cluster, Config, MapOptions, MemberState, SendError, ShareError, SharedMap, Stopped, Until, Wire,
 };
 use memberlist_tests::log::Log;
 use memberlist_tests::loopback::{local, started};
@@ -33,7 +33,7 @@ type Texts = SharedMap<String, String>;
 async fn open<K: Shareable, V: Shareable>(world: &World) -> Vec<SharedMap<K, V>> {
     let mut maps = Vec::new();
     for node in &world.nodes {
-        maps.push(node.shared_map("map").await.unwrap());
+        maps.push(node.shared_map_with("map", MapOptions::new()).await.unwrap());
     }
     maps
 }
@@ -44,7 +44,7 @@ async fn soon(world: &World, within: Duration, mut done: impl FnMut() -> bool) {
 
 /// Starts another node, and immediately opens the map on it.
 async fn open_on_new_node<K: Shareable, V: Shareable>(world: &mut World) -> SharedMap<K, V> {
-    join(world).await.shared_map("map").await.unwrap()
+    join(world).await.shared_map_with("map", MapOptions::new()).await.unwrap()
 }
 
 /// Starts another node, without waiting for it to join.
@@ -107,9 +107,9 @@ fn writes_replicate_immediately_and_a_new_node_has_them_on_open() {
 #[test]
 fn map_is_filled_from_the_one_member_that_has_it() {
     with_cluster(2, Config::lan(), 8, async |mut world| {
-        let only: Texts = world.nodes[5].shared_map("map").await.unwrap();
+        let only: Texts = world.nodes[5].shared_map_with("map", MapOptions::new()).await.unwrap();
         only.insert("a".into(), "b".into()).unwrap();
-        world.nodes[2].shared_counter("another").await.unwrap();
+        world.nodes[2].shared_counter_with("another", MapOptions::new()).await.unwrap();
         assert_eq!(open_on_new_node::<String, String>(&mut world).await.len(), 1);
     });
 }
@@ -131,14 +131,20 @@ fn map_opens_empty_while_seeds_are_unreachable_and_is_filled_later() {
 fn cell_has_the_last_value_and_counter_the_sum_of_all() {
     with_cluster(4, Config::lan(), 2, async |world| {
         let [a, b] = [&world.nodes[0], &world.nodes[1]];
-        let cells = [a.shared_cell::<u8>("cell").await.unwrap(), b.shared_cell("cell").await.unwrap()];
+        let cells = [
+            a.shared_cell_with::<u8>("cell", MapOptions::new()).await.unwrap(),
+            b.shared_cell_with("cell", MapOptions::new()).await.unwrap(),
+        ];
         assert_eq!(cells[0].get(), None);
         cells[0].set(9).unwrap();
         soon(&world, REPLICATION_TIMEOUT, || cells[1].get() == Some(9)).await;
         cells[1].clear().unwrap();
         soon(&world, REPLICATION_TIMEOUT, || cells[0].get().is_none()).await;
 
-        let counters = [a.shared_counter("n").await.unwrap(), b.shared_counter("n").await.unwrap()];
+        let counters = [
+            a.shared_counter_with("n", MapOptions::new()).await.unwrap(),
+            b.shared_counter_with("n", MapOptions::new()).await.unwrap(),
+        ];
         (0..1000).for_each(|_| counters[0].add(2).unwrap());
         counters[1].add(-5).unwrap();
         soon(&world, REPLICATION_TIMEOUT, || counters.iter().all(|counter| counter.get() == 1995)).await;
@@ -174,7 +180,10 @@ fn writes_before_a_leave_arrive_and_later_writes_are_refused() {
         tokio::join!(writes, leave);
         assert!(written > 2000);
         assert_eq!(maps[0].remove(&0), Err(SendError::Stopped.into()));
-        assert_eq!(world.nodes[0].shared_counter("n").await.unwrap_err(), SendError::Stopped.into());
+        assert_eq!(
+            world.nodes[0].shared_counter_with("n", MapOptions::new()).await.unwrap_err(),
+            SendError::Stopped.into()
+        );
         soon(&world, REPLICATION_TIMEOUT, || maps.iter().all(|map| map.len() == written as usize)).await;
     });
 }
@@ -211,12 +220,12 @@ fn leave_hands_off_unreplicated_writes_or_logs_the_loss() {
 #[test]
 fn node_that_has_left_and_joined_again_writes_again() {
     with_cluster(6, Config::lan(), 2, async |world| {
-        let counter = world.nodes[1].shared_counter("n").await.unwrap();
+        let counter = world.nodes[1].shared_counter_with("n", MapOptions::new()).await.unwrap();
         counter.add(1).unwrap();
         world.nodes[1].leave(secs(1)).await.unwrap();
         world.join([1]).await;
         counter.add(1).unwrap();
-        assert_eq!(world.nodes[0].shared_counter("n").await.unwrap().get(), 2);
+        assert_eq!(world.nodes[0].shared_counter_with("n", MapOptions::new()).await.unwrap().get(), 2);
     });
 }
 
@@ -244,39 +253,41 @@ fn removed_entry_is_not_resurrected_within_dead_retention() {
 }
 
 #[test]
-fn full_node_refuses_to_grow_until_its_tombstones_have_expired() {
-    let config = Config { max_shared_state: 10 * 17, dead_retention: secs(600), ..Config::lan() };
-    with_cluster(8, config, 1, async |world| {
+fn full_set_refuses_to_grow_until_its_tombstones_have_expired() {
+    with_cluster(8, Config { dead_retention: secs(600), ..Config::lan() }, 1, async |world| {
         let node = &world.nodes[0];
-        let sets = [node.shared_set::<u8>("a").await.unwrap(), node.shared_set("b").await.unwrap()];
-        (0..10).for_each(|n| sets[usize::from(n % 2)].insert(n).unwrap());
-        assert_eq!(sets[0].insert(10), Err(ShareError::Full { max: 170, tombstones: 0 }));
-        sets[1].remove(&1).unwrap();
+        let set = node.shared_set_with::<u8>("set", MapOptions::new().max_bytes(2000)).await.unwrap();
+        let refused = (0..=u8::MAX).find(|n| set.insert(*n).is_err()).unwrap();
+        assert_eq!(set.insert(refused), Err(ShareError::Full { max: 2000, tombstones: 0 }));
+
+        set.clear().unwrap();
         sleep(secs(599)).await;
-        assert_eq!(sets[0].insert(10), Err(ShareError::Full { max: 170, tombstones: 1 }));
-        assert_eq!((sets[0].contains(&10), dropped(node, "unshared")), (false, 2));
+        let refill = || (refused..2 * refused).try_for_each(|n| set.insert(n));
+        assert_eq!(refill(), Err(ShareError::Full { max: 2000, tombstones: refused.into() }));
+        assert_eq!(dropped(node, "unshared"), 3);
+
         sleep(secs(2)).await;
-        sets[0].insert(10).unwrap();
-        assert_eq!(sets[0].to_vec(), [0, 2, 4, 6, 8, 10]);
+        refill().unwrap();
+        assert_eq!(set.to_vec(), Vec::from_iter(refused..2 * refused));
     });
 }
 
 #[test]
-fn remote_writes_are_limited_to_twice_the_budget() {
+fn remote_writes_may_exceed_the_budget_by_a_quarter() {
     Log::of(async |log| {
-        let mut world = World::new(9, Config::lan());
-        world.start(1).await;
-        world.add(world.builder(1).config(Config { max_shared_state: 5 * 17, ..Config::lan() })).await;
-        world.meet().await;
-        let maps = open::<u8, ()>(&world).await;
-        // The first push/pull is counted too, because it arrived before the second node opened a map.
+        let world = World::cluster(9, Config::lan(), 2).await;
+        let large = open_with(&world.nodes[0], MapOptions::new()).await;
+        let small = open_with(&world.nodes[1], MapOptions::new().max_bytes(100_000)).await;
+        for key in 0..5000 {
+            large.insert(key, 0).unwrap();
+        }
         sleep(REPLICATION_TIMEOUT).await;
-        let before = dropped(&world.nodes[1], "unshared");
-        (0..20).for_each(|n| maps[0].insert(n, ()).unwrap());
-        soon(&world, REPLICATION_TIMEOUT, || dropped(&world.nodes[1], "unshared") == before + 10).await;
-        assert_eq!(maps[1].len(), 10);
+
+        let bytes = map_metrics(&world.nodes[1]).bytes;
+        assert!((124_000..=125_000).contains(&bytes), "{bytes}");
+        assert!(dropped(&world.nodes[1], "unshared") >= 5000 - small.len() as u64);
         let lines = log.with("writes to a shared value were refused");
-        assert!(lines.len() == 1 && lines[0].fields.contains("max_shared_state"), "{lines:?}");
+        assert!(lines.len() == 1 && lines[0].fields.contains("max_bytes"), "{lines:?}");
     });
 }
 
@@ -312,21 +323,6 @@ fn hundred_thousand_entries_fit_and_only_differences_are_sent() {
             "bytes sent to repair one entry in a 6 MB map: {}",
             bytes() - before
         );
-
-        let refused = (100_000..200_000).find(|n| insert(*n).is_err()).unwrap();
-        // A key takes 17 bytes, a value 33, and each entry 16 more.
-        assert_eq!(refused, (Config::lan().max_shared_state + 33) / 66);
-    });
-}
-
-#[test]
-fn smallest_entries_that_fill_max_shared_state_fit_into_the_default_budget() {
-    with_cluster(15, Config::lan(), 1, async |world| {
-        let pooled = world.nodes[0].shared_set::<[u8; 3]>("pooled").await.unwrap();
-        let own = world.nodes[0].shared_set_with::<[u8; 3]>("own", MapOptions::new()).await.unwrap();
-        let keys = (0_u32..).map(|n| n.to_le_bytes()).map(|[a, b, c, _]| [a, b, c]);
-        keys.take_while(|key| pooled.insert(*key).is_ok()).for_each(|key| own.insert(key).unwrap());
-        assert_eq!(own.len(), Config::lan().max_shared_state / 19);
     });
 }
 
@@ -336,32 +332,39 @@ fn wrong_names_types_and_sizes_are_refused_with_the_reason() {
         let node = &world.nodes[0];
         for len in [0, 65] {
             assert_eq!(
-                node.shared_counter(&"n".repeat(len)).await.unwrap_err(),
+                node.shared_counter_with(&"n".repeat(len), MapOptions::new()).await.unwrap_err(),
                 ShareError::Name { len, max: 64 }
             );
         }
-        let map: Texts = node.shared_map("map").await.unwrap();
-        assert_eq!(node.shared_map::<String, u8>("map").await.unwrap_err(), ShareError::Taken);
+        let map: Texts = node.shared_map_with("map", MapOptions::new()).await.unwrap();
+        assert_eq!(
+            node.shared_map_with::<String, u8>("map", MapOptions::new()).await.unwrap_err(),
+            ShareError::Taken
+        );
         let error = map.insert("k".into(), "v".repeat(1 << 20)).unwrap_err();
         assert!(matches!(error, ShareError::TooLarge { max: 0x10_0000, .. }), "{error}");
         map.insert("k".into(), "v".into()).unwrap();
         assert_eq!(
-            node.shared_map::<String, String>("map").await.unwrap().len(),
+            node.shared_map_with::<String, String>("map", MapOptions::new()).await.unwrap().len(),
             1,
             "reopening should return the same map"
         );
 
-        let json = node.shared_cell::<serde_json::Value>("json").await.unwrap();
+        let json = node.shared_cell_with::<serde_json::Value>("json", MapOptions::new()).await.unwrap();
         let error = json.set(serde_json::json!({ "a": 1 })).unwrap_err().to_string();
         assert!(error.contains("cannot decode this type"), "{error}");
 
         for n in 2..256 {
-            node.shared_counter(&n.to_string()).await.unwrap();
+            node.shared_counter_with(&n.to_string(), MapOptions::new()).await.unwrap();
         }
-        assert_eq!(node.shared_counter("more").await.unwrap_err(), ShareError::TooMany(256));
+        assert_eq!(
+            node.shared_counter_with("more", MapOptions::new()).await.unwrap_err(),
+            ShareError::TooMany(256)
+        );
 
         let other = world.builder(1).config(Config { wire: Wire::HashiCorp, ..Config::lan() });
-        let error = other.start().await.unwrap().shared_counter("n").await.unwrap_err();
+        let error =
+            other.start().await.unwrap().shared_counter_with("n", MapOptions::new()).await.unwrap_err();
         assert!(matches!(error, ShareError::Send(SendError::Untyped(_))), "{error}");
     });
 }
@@ -370,8 +373,11 @@ fn wrong_names_types_and_sizes_are_refused_with_the_reason() {
 fn maps_with_one_name_and_different_types_stay_separate_and_log_it() {
     Log::of(async |log| {
         let world = World::cluster(12, Config::lan(), 2).await;
-        let signed = world.nodes[0].shared_cell::<i32>("cell").await.unwrap();
-        let unsigned = world.nodes[1].shared_cell::<u32>("cell").await.unwrap();
+        let signed = world.nodes[0].shared_cell_with::<i32>("cell", MapOptions::new()).await.unwrap();
+        let unsigned = world.nodes[1]
+            .shared_cell_with::<u32>("cell", MapOptions::new().allow_other_types())
+            .await
+            .unwrap();
         signed.set(-1).unwrap();
         sleep(secs(120)).await;
         assert_eq!((signed.get(), unsigned.get()), (Some(-1), None));
@@ -391,8 +397,8 @@ fn nodes_with_and_without_a_new_variant_share_what_both_can_read() {
         Off,
     }
     with_cluster(13, Config::lan(), 2, async |world| {
-        let old = world.nodes[0].shared_map::<u8, Old>("map").await.unwrap();
-        let new = world.nodes[1].shared_map::<u8, New>("map").await.unwrap();
+        let old = world.nodes[0].shared_map_with::<u8, Old>("map", MapOptions::new()).await.unwrap();
+        let new = world.nodes[1].shared_map_with::<u8, New>("map", MapOptions::new()).await.unwrap();
         new.insert(1, New::On).unwrap();
         new.insert(2, New::Off).unwrap();
         old.insert(3, Old::On).unwrap();
@@ -419,7 +425,10 @@ mod real_time {
         runtime.block_on(async {
             let a = started(local("a")).await;
             let b = started(local("b").seeds(a.view().local().addr)).await;
-            let counters = [a.shared_counter("n").await.unwrap(), b.shared_counter("n").await.unwrap()];
+            let counters = [
+                a.shared_counter_with("n", MapOptions::new()).await.unwrap(),
+                b.shared_counter_with("n", MapOptions::new()).await.unwrap(),
+            ];
             std::thread::scope(|scope| {
                 for counter in counters.iter().cycle().take(4) {
                     scope.spawn(|| (0..1000).for_each(|_| counter.add(1).unwrap()));

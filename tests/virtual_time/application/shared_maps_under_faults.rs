@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use actix_memberlist::network::memory::Link;
-use actix_memberlist::{Cluster, Config, SharedCell, SharedCounter, SharedMap, SharedSet};
+use actix_memberlist::{Cluster, Config, MapOptions, SharedCell, SharedCounter, SharedMap, SharedSet};
 use memberlist_tests::campaign::{narrate, seeds};
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use rand::rngs::Xoshiro256PlusPlus;
@@ -34,10 +34,10 @@ impl Values {
     async fn open(node: usize, cluster: &Cluster) -> Self {
         Self {
             node,
-            map: cluster.shared_map("map").await.unwrap(),
-            set: cluster.shared_set("set").await.unwrap(),
-            cell: cluster.shared_cell("cell").await.unwrap(),
-            counter: cluster.shared_counter("counter").await.unwrap(),
+            map: cluster.shared_map_with("map", MapOptions::new()).await.unwrap(),
+            set: cluster.shared_set_with("set", MapOptions::new()).await.unwrap(),
+            cell: cluster.shared_cell_with("cell", MapOptions::new()).await.unwrap(),
+            counter: cluster.shared_counter_with("counter", MapOptions::new()).await.unwrap(),
         }
     }
 

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use actix::{Actor, Context, Handler, Message};
 use actix_memberlist::network::memory::Link;
+use actix_memberlist::shared_values::Shared;
 use actix_memberlist::{
-    ClusterBuilder, Config, MemberState, NodeEvent, PeerMessage, SendError, ShareError, Shared, SharedValue,
+    ClusterBuilder, Config, MemberState, NodeEvent, PeerMessage, SendError, ShareError, SharedValue,
     StartError, Until,
 };
 use memberlist_tests::loopback::{local, started, wait_until};
@@ -244,9 +245,13 @@ fn shared_value_has_a_unique_key_and_cannot_change_during_a_read() {
             impl Actor for Gate {
                 type Context = Context<Self>;
             }
-            impl Handler<actix_memberlist::Admit> for Gate {
+            impl Handler<actix_memberlist::delegate_hooks::Admit> for Gate {
                 type Result = Result<(), String>;
-                fn handle(&mut self, _: actix_memberlist::Admit, _: &mut Context<Self>) -> Self::Result {
+                fn handle(
+                    &mut self,
+                    _: actix_memberlist::delegate_hooks::Admit,
+                    _: &mut Context<Self>,
+                ) -> Self::Result {
                     Ok(())
                 }
             }
@@ -269,7 +274,7 @@ mod real_time {
             let a = started(local("a").share_value(&a_notes)).await;
             let b = started(local("b").share_value(&b_notes)).await;
             a_notes.merge(Notes::one("before", 1, "text")).expect("merge failed");
-            b.join_seeds([a.view().local().addr.to_string()]).await.expect("join failed");
+            b.join(&[&a.view().local().addr.to_string()]).await.expect("join failed");
             a_notes.merge(Notes::one("after", 1, "text")).expect("merge failed");
             wait_until("both notes arrive", || len(&b_notes) == 2).await;
             b.shutdown().await;

@@ -4,8 +4,9 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use actix_memberlist::shared_values::MissingReason;
 use actix_memberlist::testing::{Replica, TestCluster};
-use actix_memberlist::{Cluster, MapOptions, MissingReason, NodeId, SharedMap};
+use actix_memberlist::{Cluster, MapOptions, NodeId, SharedMap};
 use memberlist_tests::{ms, secs};
 use tokio::time::sleep;
 

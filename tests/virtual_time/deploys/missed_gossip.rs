@@ -1,13 +1,13 @@
 //! A replica opens a map while a join is not known everywhere. Flushes must reach the new copy nevertheless.
 
 use actix_memberlist::network::memory::Link;
-use actix_memberlist::{Cluster, Config, SharedMap, Until};
+use actix_memberlist::{Cluster, Config, MapOptions, SharedMap, Until};
 use memberlist_tests::loopback::started;
 use memberlist_tests::{World, addr, paused, secs, seed, silent};
 use tokio::time::sleep;
 
 async fn open(node: &Cluster) -> SharedMap<u32, u32> {
-    node.shared_map("sessions").await.unwrap()
+    node.shared_map_with("sessions", MapOptions::new()).await.unwrap()
 }
 
 /// Starts nodes 0 and 1, and then node 2, whose join node 1 does not learn.
@@ -27,7 +27,7 @@ async fn nodes_with_a_missed_join() -> World {
 
 /// A node does a push/pull when it opens its first map, which would repair the missed join by chance.
 async fn open_and_close_another_map(node: &Cluster) {
-    node.shared_counter("other").await.unwrap().close(secs(1)).await;
+    node.shared_counter_with("other", MapOptions::new()).await.unwrap().close(secs(1)).await;
     sleep(secs(90)).await;
 }
 

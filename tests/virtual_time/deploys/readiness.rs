@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
+use actix_memberlist::discover::JoinState;
 use actix_memberlist::testing::memory::Link;
 use actix_memberlist::testing::{FailedDeploy, ReleaseFault, TestCluster};
-use actix_memberlist::{Cluster, JoinState, MapOptions, Readiness, ReadinessCheck, SharedMap};
+use actix_memberlist::{Cluster, MapOptions, Readiness, ReadinessCheck, SharedMap};
 use actix_memberlist_services::{Keyed, Services};
 use memberlist_tests::{cluster_test, ms, secs};
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist::{
-    Cluster, Config, GracefulShutdown, MemberState, Readiness, SharedCell, ShutdownError,
+    Cluster, Config, GracefulShutdown, MapOptions, MemberState, Readiness, SharedCell, ShutdownError,
 };
 use actix_memberlist_services::{Schedule, Services};
 use futures_util::FutureExt;
@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 use super::shop::{Release, Shop, Work};
 
 async fn banner(node: Cluster) -> SharedCell<String> {
-    node.shared_cell("banner").await.unwrap()
+    node.shared_cell_with("banner", MapOptions::new()).await.unwrap()
 }
 
 /// A server whose last request ends `last_request` after it was told to stop.

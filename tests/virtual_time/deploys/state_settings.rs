@@ -1,6 +1,6 @@
 //! The node's part of kept state: its settings, and the counts in its `LeaveReport`.
 
-use actix_memberlist::internal::{accepts_unreadable_states, machine};
+use actix_memberlist::internal::{accepts_unreadable_states, keyed_metrics, machine};
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist::{Cluster, GracefulShutdown};
 use memberlist_tests::cluster_test;
@@ -25,7 +25,7 @@ async fn empty_machine_name_fails_the_start(cluster: TestCluster) {
 }
 
 fn count_losses(node: &Cluster) {
-    let metrics = node.keyed_metrics("cart");
+    let metrics = keyed_metrics(node, "cart");
     for (reason, states) in [("unconfirmed", 1), ("unsaved", 2), ("no_successor", 4)] {
         *metrics.lock().unwrap().lost_states.entry(reason).or_default() += states;
     }

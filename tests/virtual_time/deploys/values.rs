@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
+use actix_memberlist::shared_values::{FlushReport, SyncState};
 use actix_memberlist::store::MemoryStore;
 use actix_memberlist::testing::{Deploy, DeployOrder, Replica, TestCluster};
 use actix_memberlist::{
-    Cluster, FlushReport, LeaveReport, MapOptions, SendError, ShareError, SharedCell, SharedCounter,
-    SharedMap, SharedSet, SyncState,
+    Cluster, LeaveReport, MapOptions, SendError, ShareError, SharedCell, SharedCounter, SharedMap, SharedSet,
 };
 use futures_util::future::join_all;
 use memberlist_tests::campaign::{narrate, spawn};

@@ -7,7 +7,8 @@ use actix::Message;
 use actix_memberlist::network::faulty::{Everyone, Faulty, NoSuchPeer};
 use actix_memberlist::network::memory::MemoryNetwork;
 use actix_memberlist::network::{Network, SystemNetwork};
-use actix_memberlist::{Cause, Cluster, Config, MemberState, NotSent, PeerMessage, Until, Upload};
+use actix_memberlist::peer_messages::Upload;
+use actix_memberlist::{Cause, Cluster, Config, MemberState, NotSent, PeerMessage, Until};
 use memberlist_tests::loopback::{local, started};
 use memberlist_tests::members::with_cluster;
 use memberlist_tests::recorder::{Recorder, Records};
@@ -149,7 +150,7 @@ fn fault_applies_to_an_address_and_is_healed_with_an_old_instance_id() {
         let old = world.id(1);
         a.faults().cut(&old).unwrap();
         b.shutdown().await;
-        let b = world.builder(1).seed(99).start().await.unwrap();
+        let b = world.builder(1).rng_seed(99).start().await.unwrap();
         let heard = listen(&b);
         b.join(&["10.0.0.3:7946"]).await.unwrap();
         let new = b.view().local().id.clone();

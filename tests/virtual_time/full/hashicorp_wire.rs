@@ -7,10 +7,9 @@ use std::process::{Command, Stdio};
 use std::thread;
 
 use actix::Message;
+use actix_memberlist::delegate_hooks::{Admit, UserBytes};
 use actix_memberlist::testing::memory::Tap;
-use actix_memberlist::{
-    Admit, Broadcast, Config, Key, Keyring, MemberState, PeerMessage, SendError, Sender, UserBytes, Wire,
-};
+use actix_memberlist::{Broadcast, Config, Key, Keyring, MemberState, PeerMessage, SendError, Sender, Wire};
 use bytes::Bytes;
 use memberlist_tests::programs;
 use memberlist_tests::recorder::{Recorder, record};

@@ -4,7 +4,6 @@
 mod fault_injection;
 mod hashicorp_wire;
 mod metrics;
-mod metrics_versions;
 mod rate_limit_middleware;
 mod rejoin_file;
 mod security;

@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 
-use actix_memberlist::metrics::{Kind, Reporter, Sample, TABLE, Value, histograms};
-use actix_memberlist::{Broadcast, Config, MemberState, Metrics};
+use actix_memberlist::internal::schedule_metrics;
+use actix_memberlist::metrics::v0_25::{Reporter, describe};
+use actix_memberlist::metrics::{Kind, Metrics, Sample, TABLE, Value, histograms};
+use actix_memberlist::{Broadcast, Config, MemberState};
 use memberlist_tests::members::with_cluster;
 use memberlist_tests::{World, addr, ms, paused, secs};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
@@ -38,9 +40,16 @@ fn state_size_matches_the_size_that_a_peer_receives() {
 }
 
 fn prometheus() -> (metrics_exporter_prometheus::PrometheusRecorder, PrometheusHandle) {
-    let recorder = PrometheusBuilder::new().build_recorder();
+    let recorder = with_buckets(PrometheusBuilder::new()).build_recorder();
     let handle = recorder.handle();
     (recorder, handle)
+}
+
+fn with_buckets(mut builder: PrometheusBuilder) -> PrometheusBuilder {
+    for (name, bounds) in histograms() {
+        builder = builder.set_buckets_for_metric(Matcher::Full(name.into()), &bounds).expect("buckets");
+    }
+    builder
 }
 
 #[test]
@@ -51,9 +60,10 @@ fn concurrent_recording_does_not_mix_node_labels() {
         std::thread::scope(|threads| {
             for (node, metrics) in [("one", &one), ("two", &two)] {
                 let recorder = &recorder;
+                let reporter = Reporter::new(&[("node", node)]);
                 threads.spawn(move || {
                     for _ in 0..50 {
-                        metrics::with_local_recorder(recorder, || metrics.record(&[("node", node)]));
+                        metrics::with_local_recorder(recorder, || reporter.record(metrics));
                     }
                 });
             }
@@ -68,7 +78,7 @@ fn concurrent_recording_does_not_mix_node_labels() {
         // Concurrent recording yields the same series and values as separate recording.
         let alone = |node: &'static str, metrics: &Metrics| {
             let (recorder, handle) = prometheus();
-            metrics::with_local_recorder(&recorder, || metrics.record(&[("node", node)]));
+            metrics::with_local_recorder(&recorder, || Reporter::new(&[("node", node)]).record(metrics));
             of(&handle.render(), node)
         };
         assert_ne!(
@@ -89,9 +99,10 @@ fn recorder_gets_the_values_of_the_metrics() {
         sleep(secs(10)).await;
         let (recorder, handle) = prometheus();
         let value = metrics(&world, 0);
+        let reporter = Reporter::new(&[("cluster", "c")]);
         metrics::with_local_recorder(&recorder, || {
-            Metrics::describe();
-            value.record(&[("cluster", "c")]);
+            describe();
+            reporter.record(&value);
         });
         let text = handle.render();
         let has = |line: String| assert!(text.lines().any(|l| l == line), "no {line:?} in\n{text}");
@@ -102,9 +113,8 @@ fn recorder_gets_the_values_of_the_metrics() {
         assert!(probes > 3, "the node should have sent probes");
         has(format!(r#"memberlist_probe_rtt_seconds_count{{cluster="c"}} {probes}"#));
         has(format!(r#"memberlist_probe_rtt_seconds_bucket{{cluster="c",le="+Inf"}} {probes}"#));
-        has(format!(r#"memberlist_probe_rtt_seconds_sum{{cluster="c"}} {}"#, value.probe_rtt.sum));
         // A second recording sets the same values, and does not add them.
-        metrics::with_local_recorder(&recorder, || value.record(&[("cluster", "c")]));
+        metrics::with_local_recorder(&recorder, || reporter.record(&value));
         has(format!(r#"memberlist_udp_sent{{cluster="c"}} {}"#, value.bytes_sent));
     });
 }
@@ -144,7 +154,7 @@ fn schedule_metrics_are_exported_only_while_they_have_a_value() {
             let lines = text.lines().filter_map(|line| line.strip_prefix("memberlist_schedule_"));
             assert_eq!(lines.collect::<BTreeSet<_>>(), expected.iter().copied().collect());
         };
-        let job = node.schedule_metrics("billing");
+        let job = schedule_metrics(node, "billing");
         assert_scrape(&[
             r#"open_pause_seconds{name="billing"} 0"#,
             r#"overdue_seconds{name="billing"} 0"#,
@@ -182,13 +192,10 @@ fn scraped(recommended: bool) -> (String, Metrics) {
     let mut text = String::new();
     let mut value = Metrics::default();
     with_cluster(21, Config::lan(), 3, async |world| {
-        let mut builder = PrometheusBuilder::new().with_recommended_naming(recommended);
-        for (name, bounds) in histograms() {
-            builder = builder.set_buckets_for_metric(Matcher::Full(name.into()), &bounds).expect("buckets");
-        }
-        let recorder = builder.build_recorder();
+        let recorder =
+            with_buckets(PrometheusBuilder::new().with_recommended_naming(recommended)).build_recorder();
         let reporter = Reporter::new(&[("node", "a")]);
-        metrics::with_local_recorder(&recorder, Metrics::describe);
+        metrics::with_local_recorder(&recorder, describe);
 
         for seconds in [0, 3, 7] {
             sleep(secs(seconds)).await;
@@ -253,24 +260,6 @@ fn histograms_have_the_prometheus_type_with_either_naming() {
             let parts = ["_bucket", "_count", "_sum", "_bucket_total"];
             assert!(!parts.iter().any(|part| name.ends_with(part)), "{name} has a reserved suffix");
         }
-    }
-}
-
-#[test]
-fn reporter_keeps_the_released_series_names() {
-    let (text, value) = scraped(false);
-    let (recorder, handle) = prometheus();
-    metrics::with_local_recorder(&recorder, || value.record(&[("node", "a")]));
-    let released = handle.render();
-    let (now, before) = (series(&text), series(&released));
-    assert!(now.keys().eq(before.keys()), "{text}\n\n{released}");
-    for (series, value) in before {
-        assert!((now[series] - value).abs() <= 1e-9 * value, "{series} {value}");
-    }
-    // `Metrics::record` keeps the metric types of earlier releases.
-    let types = types(&released);
-    for (name, kind) in [("bucket", "counter"), ("count", "counter"), ("sum", "gauge")] {
-        assert_eq!(types[&*format!("memberlist_probeNode_{name}")], kind);
     }
 }
 

@@ -8,8 +8,9 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 use std::{fs, io};
 
-use actix_memberlist::store::MemoryStore;
-use actix_memberlist::{Cluster, Config, FileStore, JoinState, MemberState, Store, Until};
+use actix_memberlist::discover::JoinState;
+use actix_memberlist::store::{FileStore, MemoryStore, Store};
+use actix_memberlist::{Cluster, Config, MemberState, Until};
 use memberlist_protocol::snapshot::Snapshot;
 use memberlist_tests::directory::Directory;
 use memberlist_tests::log::Log;
@@ -594,7 +595,7 @@ mod real_time {
     /// Starts a node with an unusable rejoin file, and asserts that the node runs and counts the failures.
     async fn assert_node_runs(file: &Path, bind_addr: SocketAddr) {
         let config = Config { rejoin_interval: ms(100), ..patient() };
-        let builder = local("n000").config(config).bind(bind_addr).rejoin_file(file);
+        let builder = local("n000").config(config).bind_addr(bind_addr).rejoin_file(file);
         let node = started(builder).await;
 
         wait_until("it is counted", || rejoin_failures(&node) >= 2).await;

@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use actix_memberlist::discover::{FromFile, Seeds};
-use actix_memberlist::{Cluster, Config, Discover, MemberState, Until};
+use actix_memberlist::discover::{Discover, FromFile, Seeds};
+use actix_memberlist::{Cluster, Config, MemberState, Until};
 use memberlist_tests::directory::Directory;
 use memberlist_tests::log::Log;
 use memberlist_tests::loopback::{WAIT_LIMIT, local, patient, real, started, wait_until};

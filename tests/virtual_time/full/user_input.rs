@@ -2,8 +2,8 @@
 //! the library's parsers.
 
 use actix_memberlist::config::Preset;
-use actix_memberlist::discover::FromFile;
-use actix_memberlist::{BindAddr, Cluster, Config, Discover, Key, Seed, Wire};
+use actix_memberlist::discover::{Discover, FromFile};
+use actix_memberlist::{BindAddr, Cluster, Config, Key, Seed, Wire};
 use memberlist_protocol::config::address::DEFAULT_PORT;
 use memberlist_tests::directory::Directory;
 use memberlist_tests::log::Log;

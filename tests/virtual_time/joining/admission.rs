@@ -6,11 +6,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::task::{Context as Cx, Poll};
 
+use actix_memberlist::discover::{JoinError, Refusal};
+use actix_memberlist::member_info::VersionRange;
 use actix_memberlist::network::{Connection, Dialing, Endpoint, Host, Interface, Network, SystemNetwork};
 use actix_memberlist::testing::memory::Link;
-use actix_memberlist::{
-    Cluster, Config, JoinError, MemberState, Refusal, StartError, Until, VersionRange, Wire,
-};
+use actix_memberlist::{Cluster, Config, MemberState, StartError, Until, Wire};
 use memberlist_tests::altered_network::{Alteration, Altered};
 use memberlist_tests::log::Log;
 use memberlist_tests::loopback::started;
@@ -27,7 +27,7 @@ fn allowing(nets: &[&str]) -> Config {
 
 /// Starts a node with the given name, address and configuration.
 async fn node(world: &World, name: &str, at: &str, config: Config) -> Cluster {
-    let node = world.renamed(0, name).config(config).bind(at.parse().expect("an address"));
+    let node = world.renamed(0, name).config(config).bind_addr(at);
     node.rng_seed(name.bytes().map(u64::from).sum()).start().await.expect("a node starts")
 }
 
@@ -98,8 +98,8 @@ fn member_with_a_disallowed_address_is_refused_over_an_allowed_stream() {
     paused(async {
         let world = World::new(14, Config::lan());
         let a = node(&world, "a", "10.1.0.1:7946", allowing(&["10.1.0.0/24"])).await;
-        let liar = world.renamed(0, "liar").bind("10.1.0.9:7946".parse().expect("an address"));
-        let liar = liar.advertise("10.9.9.9:7946".parse().expect("an address"));
+        let liar = world.renamed(0, "liar").bind_addr("10.1.0.9:7946");
+        let liar = liar.advertise_addr("10.9.9.9:7946");
         let liar = liar.start().await.expect("a node starts");
         assert_eq!(join(&liar, "10.1.0.1").await, Err(JoinError::Refused(Refusal::Address)));
         assert_eq!(join(&a, "10.1.0.9").await, Err(JoinError::Refused(Refusal::Address)));
@@ -310,7 +310,7 @@ fn node_bound_to_all_interfaces_advertises_a_host_address() {
     paused(async {
         let world = World::new(1, Config::lan());
         let start =
-            |host| world.builder(0).bind(anywhere()).network(Machine::new(&world, &[0], host)).start();
+            |host| world.builder(0).bind_addr(anywhere()).network(Machine::new(&world, &[0], host)).start();
         let node = start(host(&["127.0.0.1", "169.254.0.1", "192.168.7.7"])).await.expect("the node starts");
         assert_eq!(node.view().local().addr, "192.168.7.7:7946".parse().expect("an address"));
 

@@ -28,7 +28,7 @@ fn host_with(i: usize, name: &str, other: SocketAddr) -> Host {
 }
 
 fn on(world: &World, i: usize, machine: Machine) -> ClusterBuilder {
-    world.builder(i).bind((Ipv6Addr::UNSPECIFIED, 7946).into()).network(machine)
+    world.builder(i).bind_addr((Ipv6Addr::UNSPECIFIED, 7946)).network(machine)
 }
 
 /// Returns a node that peers reach at both `public(i)` and `private(i)`.
@@ -149,7 +149,7 @@ fn configured_address_is_kept() {
     paused(async {
         let mut world = World::new(1, Config::lan());
         for i in 0..2 {
-            let node = dual_stack(&world, i).advertise(public(i)).seeds(seeds(&[private(0)]));
+            let node = dual_stack(&world, i).advertise_addr(public(i)).seeds(seeds(&[private(0)]));
             add(&mut world, node).await;
         }
         assert_stable(&world, &[0, 1].map(public)).await;
@@ -243,8 +243,8 @@ fn restarted_nodes_return_to_their_address_without_a_name_conflict() {
 fn node_bound_to_ipv4_warns_once_about_an_ipv6_seed() {
     Log::of(async |log| {
         let world = World::new(1, Config::lan());
-        let _seed = ipv6_only(&world, 0).advertise(private(0)).start().await.unwrap();
-        let node = ipv6_only(&world, 1).bind(anywhere()).start().await.unwrap();
+        let _seed = ipv6_only(&world, 0).advertise_addr(private(0)).start().await.unwrap();
+        let node = ipv6_only(&world, 1).bind_addr(anywhere()).start().await.unwrap();
         for _ in 0..2 {
             node.join(&[&private(0).to_string()]).await.unwrap();
         }

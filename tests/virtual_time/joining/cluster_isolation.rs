@@ -4,10 +4,9 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use actix_memberlist::discover::{JoinError, Refusal};
 use actix_memberlist::network::Network;
-use actix_memberlist::{
-    Cluster, ClusterBuilder, Config, JoinError, Key, MemberState, Refusal, SendError, Until,
-};
+use actix_memberlist::{Cluster, ClusterBuilder, Config, Key, MemberState, SendError, Until};
 use bytes::Bytes;
 use memberlist_tests::{World, addr, paused, secs};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -18,7 +17,7 @@ use super::names;
 /// Starts a node whose seeds are the addresses of both clusters.
 async fn node(world: &World, i: usize, name: &str, at: SocketAddr, mark: Credentials) -> Cluster {
     let seeds: Vec<_> = (0..20).map(|i| addr(i).to_string()).collect();
-    let builder = world.renamed(i, name).bind(at).seeds(seeds);
+    let builder = world.renamed(i, name).bind_addr(at).seeds(seeds);
     with_credentials(builder, mark).start().await.expect("the node starts")
 }
 

@@ -220,7 +220,7 @@ fn remembered_member_can_return_at_another_address_without_its_file() {
         let mut fleet = Fleet::with_a_death().await;
         fleet.rolling_restart().await;
         assert!(fleet.world.all_hold(0..3, 3, MemberState::Dead));
-        fleet.start(3, fleet.world.builder(3).bind(addr(9)).seeds([seed(0)])).await;
+        fleet.start(3, fleet.world.builder(3).bind_addr(addr(9)).seeds([seed(0)])).await;
         assert!(fleet.world.all_hold(0..3, 3, MemberState::Alive));
     });
 }
@@ -280,8 +280,9 @@ fn renamed_node_replaces_its_dead_name_and_starts_a_new_rejoin_file() {
 fn rejoin_file_of_a_node_that_runs_on_the_same_host_is_kept() {
     paused(async {
         let mut fleet = Fleet::new().await;
-        let same_host = (addr(3).ip(), 7947).into();
-        let second = fleet.world.builder(4).bind(same_host).memory_store(&fleet.stores[3]).seeds([seed(0)]);
+        let same_host = (addr(3).ip(), 7947);
+        let second =
+            fleet.world.builder(4).bind_addr(same_host).memory_store(&fleet.stores[3]).seeds([seed(0)]);
         sleep(secs(10)).await;
         fleet.world.add(second).await;
         fleet.world.all_see(5, secs(30)).await;

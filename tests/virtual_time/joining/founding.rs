@@ -4,8 +4,10 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::ops::Range;
 use std::sync::atomic::Ordering::SeqCst;
 
+use actix_memberlist::discover::JoinState;
+use actix_memberlist::shared_values::SyncState;
 use actix_memberlist::testing::memory::Firewall;
-use actix_memberlist::{ClusterBuilder, Config, JoinState, Key, SyncState, Wire};
+use actix_memberlist::{ClusterBuilder, Config, Key, MapOptions, Wire};
 use memberlist_tests::log::Log;
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use tokio::time::sleep;
@@ -209,7 +211,8 @@ fn shared_value_of_a_first_start_opens_when_the_cluster_is_founded() {
                 world.add(replica(&world, &dns(0..listed))).await;
             }
 
-            let cell = world.nodes[running - 1].shared_cell::<u8>("cell").await.unwrap();
+            let cell =
+                world.nodes[running - 1].shared_cell_with::<u8>("cell", MapOptions::new()).await.unwrap();
             assert_eq!(cell.sync_state(), SyncState::First, "{running} of {listed}");
             assert!(ready(&world)[running - 1]);
         });

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use actix_memberlist::{
-    Cluster, Config, JoinError, LogCause, MemberEvent, MemberState, Refusal, Replay, Until,
-};
+use actix_memberlist::discover::{JoinError, Joined, Refusal};
+use actix_memberlist::internal::LogCause;
+use actix_memberlist::{Cluster, Config, MemberEvent, MemberState, Replay, Until};
 use memberlist_tests::campaign::spawn;
 use memberlist_tests::log::Log;
 use memberlist_tests::{IMMEDIATE, World, addr, drain, events, ms, paused, secs, seed, silent};
@@ -42,7 +42,7 @@ fn seed_without_a_port_means_the_default_one_to_a_node_on_a_random_port() {
     paused(async {
         let world = World::cluster(16, Config::lan(), 1).await;
         let bind = SocketAddr::new(addr(1).ip(), 0);
-        let node = world.builder(1).bind(bind).start().await.expect("a node starts");
+        let node = world.builder(1).bind_addr(bind).start().await.expect("a node starts");
         assert_ne!(node.view().local().addr.port(), addr(0).port());
         let joined = node.join(&["10.0.0.1"]).await.expect("a node joins");
         assert_eq!(joined.reached, [world.nodes[0].view().local().id.clone()]);
@@ -55,7 +55,7 @@ fn unreachable_seed_without_a_port_is_reported_with_the_port_tried() {
         let world = World::cluster(16, Config::lan(), 1).await;
         let node = world
             .builder(1)
-            .bind(SocketAddr::new(addr(1).ip(), 8000))
+            .bind_addr(SocketAddr::new(addr(1).ip(), 8000))
             .start()
             .await
             .expect("the node starts");
@@ -72,7 +72,7 @@ fn join_of_no_seeds_or_of_the_node_itself_is_an_error() {
         let world = World::new(15, Config::lan());
         // The advertised address differs from the bind address.
         let away = addr(400);
-        let node = world.builder(0).advertise(away).start().await.expect("a node starts");
+        let node = world.builder(0).advertise_addr(away).start().await.expect("a node starts");
         assert_eq!(node.view().local().addr, away);
         assert_eq!(node.join(&[]).await.err(), Some(JoinError::NoSeeds));
         for own in [away.to_string(), seed(0), "[::ffff:10.0.0.1]:7946".into(), format!("n000/{away}")] {
@@ -92,7 +92,7 @@ fn joiner_with_a_taken_name_is_refused_on_both_sides() {
         let before: Vec<_> = world.nodes.iter().map(table).collect();
         let mut watches: Vec<_> = world.nodes.iter().map(|node| events(node, Replay::None)).collect();
         // A second node named n001.
-        let rival = world.builder(1).bind(addr(7)).rng_seed(1).start().await.expect("a node starts");
+        let rival = world.builder(1).bind_addr(addr(7)).rng_seed(1).start().await.expect("a node starts");
         for at in [0, 1, 2] {
             let error = rival.join(&[&seed(at)]).await.expect_err("the name is taken");
             assert_eq!(error, JoinError::Refused(Refusal::NameTaken), "by n{at:03}");
@@ -124,7 +124,7 @@ fn taken_name_is_reported_once_per_second() {
     paused(async {
         let world = World::cluster(17, Config::lan(), 2).await;
         let mut watch = events(&world.nodes[0], Replay::None);
-        let rival = world.builder(1).bind(addr(7)).rng_seed(1).start().await.expect("a node starts");
+        let rival = world.builder(1).bind_addr(addr(7)).rng_seed(1).start().await.expect("a node starts");
 
         let start = Instant::now();
         for (millis, expected) in [(0, 1), (900, 0), (1100, 1)] {
@@ -139,7 +139,7 @@ fn taken_name_is_reported_once_per_second() {
 fn taken_name_is_reported_by_both_of_two_lone_nodes() {
     paused(async {
         let world = World::cluster(17, Config::lan(), 1).await;
-        let rival = world.builder(0).bind(addr(7)).rng_seed(1).start().await.expect("a node starts");
+        let rival = world.builder(0).bind_addr(addr(7)).rng_seed(1).start().await.expect("a node starts");
         let mut at_seed = events(&world.nodes[0], Replay::None);
         let mut at_rival = events(&rival, Replay::None);
 
@@ -157,7 +157,7 @@ fn node_with_a_taken_name_cannot_be_joined_either() {
         for joiner in [0, 1] {
             let world = World::cluster(17, Config::lan(), 3).await;
             let before: Vec<_> = world.nodes.iter().map(table).collect();
-            let rival = world.builder(1).bind(addr(7)).rng_seed(1).start().await.expect("a node starts");
+            let rival = world.builder(1).bind_addr(addr(7)).rng_seed(1).start().await.expect("a node starts");
             let mut watch = events(&rival, Replay::None);
             let joined = world.nodes[joiner].join(&[&seed(7)]).await;
             sleep(secs(120)).await;
@@ -181,12 +181,17 @@ async fn with_seeds(cut: usize) -> (World, Vec<String>) {
     (world, seeds)
 }
 
+async fn join_through(node: &Cluster, seeds: &[String]) -> Result<Joined, JoinError> {
+    let seeds: Vec<_> = seeds.iter().map(String::as_str).collect();
+    node.join(&seeds).await
+}
+
 #[test]
 fn join_tries_seeds_concurrently_and_reports_each_result() {
     paused(async {
         let (world, seeds) = with_seeds(20).await;
         let start = Instant::now();
-        let joined = world.nodes[0].join_seeds(&seeds).await.expect("ten seeds are live");
+        let joined = join_through(&world.nodes[0], &seeds).await.expect("ten seeds are live");
         assert!(start.elapsed() <= Config::lan().join_timeout + IMMEDIATE, "{:?}", start.elapsed());
         assert_eq!(joined.reached.len(), 10);
         assert!(joined.failed.iter().map(|(seed, _)| seed).eq(&seeds[..190]), "{:?}", joined.failed);
@@ -200,7 +205,7 @@ fn join_tries_seeds_concurrently_and_reports_each_result() {
 fn unresponsive_seeds_do_not_block_live_seeds() {
     paused(async {
         let (world, seeds) = with_seeds(190).await;
-        let joined = world.nodes[0].join_seeds(&seeds).await;
+        let joined = join_through(&world.nodes[0], &seeds).await;
         assert_eq!(joined.map(|joined| joined.reached.len()).ok(), Some(10));
     });
 }
@@ -213,7 +218,7 @@ fn cancelled_join_stops_dialling() {
         for i in 1..11 {
             world.network.cut(addr(0), addr(i));
         }
-        assert!(timeout(secs(1), world.nodes[0].join_seeds(&seeds)).await.is_err());
+        assert!(timeout(secs(1), join_through(&world.nodes[0], &seeds)).await.is_err());
         // The cancellation reaches the node's actors asynchronously.
         sleep(IMMEDIATE).await;
         let before = world.network.stats();
@@ -241,7 +246,7 @@ fn a_thousand_seeds_of_which_half_are_dead_are_joined_within_two_seconds() {
         let alive = (0..500).map(|i| 1 + i % live);
         let seeds: Vec<String> = dead.chain(alive).map(seed).collect();
         let (node, start) = (&world.nodes[0], Instant::now());
-        let (joined, took) = tokio::join!(node.join_seeds(&seeds), async {
+        let (joined, took) = tokio::join!(join_through(node, &seeds), async {
             assert_eq!(node.ready(Until::Members(live + 1), secs(60)).await, Ok(true));
             start.elapsed()
         });
@@ -261,11 +266,11 @@ fn join_is_busy_while_other_joins_use_all_streams() {
             for i in 200..200 + other_joins {
                 world.network.cut(addr(0), addr(i));
                 let node = world.nodes[0].clone();
-                spawn(async move { node.join_seeds(&[seed(i)]).await });
+                spawn(async move { node.join(&[&seed(i)]).await });
             }
             sleep(ms(10)).await;
 
-            let error = world.nodes[0].join_seeds(&[seed(1)]).await.err();
+            let error = world.nodes[0].join(&[&seed(1)]).await.err();
             assert_eq!(error, expected);
             assert_eq!(world.nodes[0].metrics().dropped["too_many_streams"], u64::from(expected.is_some()));
         });
@@ -281,7 +286,7 @@ fn unresponsive_seeds_do_not_exhaust_streams() {
             world.network.cut(addr(0), addr(i));
         }
         let seeds: Vec<String> = (200..1100).chain([1]).map(seed).collect();
-        let joined = world.nodes[0].join_seeds(&seeds).await.expect("the last seed answers");
+        let joined = join_through(&world.nodes[0], &seeds).await.expect("the last seed answers");
         assert_eq!((joined.reached.len(), joined.failed.len()), (1, 900));
         assert!(joined.failed.iter().all(|(_, error)| *error == JoinError::Timeout));
         assert_eq!(world.nodes[0].metrics().dropped["too_many_streams"], 0);

@@ -1,7 +1,8 @@
 //! A joining replica asks a peer to dial it.
 
+use actix_memberlist::discover::JoinState;
 use actix_memberlist::testing::memory::{Link, Sidecar};
-use actix_memberlist::{ClusterBuilder, Config, JoinState, MemberState};
+use actix_memberlist::{ClusterBuilder, Config, MemberState};
 use actix_memberlist_services::Services;
 use memberlist_tests::campaign::spawn;
 use memberlist_tests::one_way::{Blocked, Firewalls};

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use actix_memberlist::discover::{JoinError, JoinState};
 use actix_memberlist::network::memory::Link;
-use actix_memberlist::{Config, JoinError, JoinState, NodeEvent, View};
+use actix_memberlist::{Config, NodeEvent, View};
 use memberlist_tests::recorder::record;
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use tokio::time::{Instant, sleep};
@@ -71,7 +72,7 @@ fn new_nodes_that_know_only_each_other_are_neither_ready_nor_oldest() {
         world.nodes[1].join(&[&seed(2)]).await.expect("the two new nodes join each other");
         let start = Instant::now();
         while world.nodes[2].view().alive_count() < 3 {
-            assert!(!world.nodes[2].is_oldest() && !world.nodes[2].join_state().is_ready());
+            assert!(!world.nodes[2].join_state().is_ready());
             assert!(start.elapsed() < TIMEOUT);
             sleep(ms(10)).await;
         }

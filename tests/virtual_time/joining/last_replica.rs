@@ -1,7 +1,7 @@
 //! A replica that starts while none of its other seeds is running.
 
 use actix_memberlist::testing::memory::Firewall;
-use actix_memberlist::{Cluster, ClusterBuilder, Config, SharedCell};
+use actix_memberlist::{Cluster, ClusterBuilder, Config, MapOptions, SharedCell};
 use memberlist_tests::log::Log;
 use memberlist_tests::{World, addr, paused, secs, seed};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -11,7 +11,7 @@ use super::resolver::Names;
 /// Starts a replica that is ready once its copy of a shared value is usable.
 async fn replica(builder: ClusterBuilder) -> (Cluster, SharedCell<u32>) {
     let node = builder.start().await.unwrap();
-    let cell = node.shared_cell("cell").await.unwrap();
+    let cell = node.shared_cell_with("cell", MapOptions::new()).await.unwrap();
     node.add_readiness_check(&cell);
     (node, cell)
 }

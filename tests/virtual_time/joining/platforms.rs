@@ -95,7 +95,7 @@ fn dead_peer_that_was_never_a_seed_may_still_be_running() {
         sleep(secs(5)).await;
         world.network.unplug(addr(1));
 
-        let map = world.nodes[0].shared_map::<u8, u8>("flags").await.unwrap();
+        let map = world.nodes[0].shared_map_with::<u8, u8>("flags", MapOptions::new()).await.unwrap();
         sleep(secs(120)).await;
         assert!(!map.sync_state().is_synced());
     });

@@ -8,8 +8,8 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex};
 
-use actix_memberlist::discover::FromDns;
-use actix_memberlist::{Config, JoinError, Resolver, Resolving, Until};
+use actix_memberlist::discover::{FromDns, JoinError, Resolver, Resolving};
+use actix_memberlist::{Config, Until};
 use memberlist_tests::loopback::started;
 use memberlist_tests::{World, addr, ms, paused, secs, silent};
 use tokio::time::{Instant, sleep, timeout};

@@ -5,10 +5,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use actix_memberlist::member_info::Evidence;
 use actix_memberlist::store::MemoryStore;
-use actix_memberlist::{
-    Cluster, ClusterBuilder, Config, Evidence, Member, MemberEvent, MemberState, NodeId, Replay,
-};
+use actix_memberlist::{Cluster, ClusterBuilder, Config, Member, MemberEvent, MemberState, NodeId, Replay};
 use futures_util::future::join_all;
 use memberlist_tests::campaign::seeds;
 use memberlist_tests::{World, addr, drain, events, ms, paused, secs, seed};
@@ -63,7 +62,7 @@ impl Fleet {
     /// Returns a builder for a node at its current address, with a fresh RNG seed.
     fn builder(&mut self, node: usize) -> ClusterBuilder {
         self.last_rng_seed += 1;
-        let builder = self.world.builder(node).bind(self.addr(node)).rng_seed(self.last_rng_seed);
+        let builder = self.world.builder(node).bind_addr(self.addr(node)).rng_seed(self.last_rng_seed);
         match self.discovery {
             Discovery::File => builder.memory_store(&self.stores[node]),
             // All nodes have the same seeds, including the seeds themselves.
@@ -248,7 +247,8 @@ async fn restart(time: RestartTime, new_addr: SocketAddr) {
         assert!(world.wait_until(secs(60), is_dead).await.is_some(), "{}", world.disagreements(4));
     }
 
-    let restarted = world.builder(4).bind(new_addr).rng_seed(4).start().await.expect("the address is free");
+    let restarted =
+        world.builder(4).bind_addr(new_addr).rng_seed(4).start().await.expect("the address is free");
     let new_member = restarted.view().local().clone();
     assert_ne!(old_id, new_member.id);
     restarted.join(&[&seed(1)]).await.expect("the join succeeds");

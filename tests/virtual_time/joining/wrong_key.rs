@@ -2,10 +2,10 @@
 
 use std::net::SocketAddr;
 
+use actix_memberlist::discover::{JoinState, Resolver, Resolving};
 use actix_memberlist::network::memory::Link;
-use actix_memberlist::{
-    Cluster, ClusterBuilder, Config, JoinState, Key, MapOptions, Resolver, Resolving, SyncState,
-};
+use actix_memberlist::shared_values::SyncState;
+use actix_memberlist::{Cluster, ClusterBuilder, Config, Key, MapOptions};
 use memberlist_tests::log::Log;
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use tokio::time::sleep;

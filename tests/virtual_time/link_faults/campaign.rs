@@ -98,7 +98,7 @@ impl Campaign {
 
     /// Starts or restarts a node, without joining the cluster.
     pub async fn start_process(&mut self, index: usize) {
-        let builder = self.world.builder(index).seed(self.rng.random());
+        let builder = self.world.builder(index).rng_seed(self.rng.random());
         let mut builder = self.plan.connections.set_key(builder);
         if self.plan.faults.contains(&Fault::Forget) {
             builder = builder.network(self.middlebox.in_front_of(self.world.network.clone()));

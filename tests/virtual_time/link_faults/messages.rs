@@ -1,7 +1,8 @@
 //! The message types. Each payload starts with the message's number in the ledger, from which its other bytes follow.
 
 use actix::Message;
-use actix_memberlist::{Lane, PeerMessage};
+use actix_memberlist::PeerMessage;
+use actix_memberlist::peer_messages::Lane;
 use bytes::Bytes;
 use memberlist_tests::campaign::Part;
 use serde::{Deserialize, Serialize};

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use actix::{Actor, ActorContext, AsyncContext, Context, Handler, Message, Response, WrapFuture};
-use actix_memberlist::UserBytes;
+use actix_memberlist::delegate_hooks::UserBytes;
 use bytes::Bytes;
 use memberlist_tests::campaign::Part;
 use tokio::time::sleep;

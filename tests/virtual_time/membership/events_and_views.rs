@@ -6,10 +6,10 @@ use std::sync::{Arc, Weak};
 
 use actix::{Actor, Context, Handler, Message};
 use actix_memberlist::network::memory::Link;
+use actix_memberlist::supervisor::RestartPolicy;
 use actix_memberlist::testing::Strikes;
 use actix_memberlist::{
-    Cluster, Config, Member, MemberEvent, MemberState, NodeEvent, PeerMessage, Replay, RestartPolicy,
-    StartError,
+    Cluster, Config, Member, MemberEvent, MemberState, NodeEvent, PeerMessage, Replay, StartError,
 };
 use bytes::Bytes;
 use futures_util::StreamExt;

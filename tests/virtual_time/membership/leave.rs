@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use actix_memberlist::MemberState::{Alive, Dead, Left};
-use actix_memberlist::{
-    AccusationOutcome, Broadcast, Cluster, Config, Evidence, ForceLeave, JoinError, MemberEvent, MemberState,
-    NodeId, Replay, Sender, SetTags, UpdateError,
-};
+use actix_memberlist::discover::JoinError;
+use actix_memberlist::member_info::{AccusationOutcome, Evidence, UpdateError};
+use actix_memberlist::node_actor::{ForceLeave, SetTags};
+use actix_memberlist::{Broadcast, Cluster, Config, MemberEvent, MemberState, NodeId, Replay, Sender};
 use memberlist_tests::recorder::user_bytes;
 use memberlist_tests::{IMMEDIATE, World, addr, drain, events, paused, secs, seed};
 use tokio::time::{Instant, sleep};
@@ -113,7 +113,7 @@ fn force_leave_of_a_dead_member_reaches_all_and_lets_it_come_back() {
             assert!(matches!(last_end, AccusationOutcome::Left(_)), "{why:?}");
         }
 
-        let again = world.builder(5).bind(addr(9)).rng_seed(5).start().await.expect("the node starts");
+        let again = world.builder(5).bind_addr(addr(9)).rng_seed(5).start().await.expect("the node starts");
         again.join(&[&seed(2)]).await.expect("the node can rejoin");
         let back = |w: &World| w.all_hold(0..5, 5, Alive);
         assert!(world.wait_until(secs(5), back).await.is_some(), "{}", world.disagreements(5));

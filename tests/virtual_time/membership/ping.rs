@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use actix_memberlist::MemberState::Alive;
-use actix_memberlist::{
-    AskError, Cluster, Config, MemberState, NodeId, Ping, SendError, SetPingPayload, StartError, UpdateError,
-};
+use actix_memberlist::member_info::UpdateError;
+use actix_memberlist::node_actor::{Ping, SetPingPayload};
+use actix_memberlist::{AskError, Cluster, Config, MemberState, NodeId, SendError, StartError};
 use futures_util::future::join_all;
 use memberlist_tests::recorder::forward;
 use memberlist_tests::{World, addr, ms, paused, secs, seed, silent};

@@ -5,9 +5,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use actix_memberlist::member_info::Evidence;
 use actix_memberlist::network::memory::Link;
 use actix_memberlist::network::{Connection, Endpoint, Network};
-use actix_memberlist::{Config, Evidence, MemberState};
+use actix_memberlist::{Config, MemberState};
 use memberlist_protocol::membership::{Member, NodeId, Versions};
 use memberlist_protocol::wire::message::{Alive, Dead, Message, Ping, Remembered, Suspect};
 use memberlist_protocol::wire::native as codec;

@@ -9,8 +9,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use actix_memberlist::discover::JoinState;
 use actix_memberlist::network::memory::Link;
-use actix_memberlist::{Config, JoinState, MemberState, NodeEvent};
+use actix_memberlist::{Config, MemberState, NodeEvent};
 use memberlist_tests::altered_network::{Alteration, Altered};
 use memberlist_tests::campaign::seeds;
 use memberlist_tests::moving_host::{Machine, anywhere, eth, host};
@@ -40,7 +41,7 @@ fn node_started_before_its_host_has_an_address_is_soon_known_by_it() {
     paused(async {
         let mut world = World::cluster(1, Config::lan(), 3).await;
         let machine = Machine::new(&world, &[3], host(&[DOCKER]));
-        let node = world.builder(3).bind(anywhere()).network(machine.clone()).seeds(seed(0));
+        let node = world.builder(3).bind_addr(anywhere()).network(machine.clone()).seeds(seed(0));
         world.add(node).await;
         let own = |world: &World| world.nodes[3].view().local().clone();
         assert_eq!(own(&world).addr, SocketAddr::new(DOCKER.1, 7946));
@@ -62,8 +63,8 @@ fn node_announces_a_new_host_address_unless_its_own_was_configured() {
         let machines = [3, 4].map(|i| Machine::new(&world, &[i, i + 10], host(&[eth(i), DOCKER])));
         for (i, machine) in [3, 4].into_iter().zip(&machines) {
             machine.moves(0, host(&[eth(i), DOCKER]));
-            let node = world.builder(i).bind(anywhere()).network(machine.clone()).seeds(seed(0));
-            world.add(if i == 4 { node.advertise(addr(4)) } else { node }).await;
+            let node = world.builder(i).bind_addr(anywhere()).network(machine.clone()).seeds(seed(0));
+            world.add(if i == 4 { node.advertise_addr(addr(4)) } else { node }).await;
         }
         let met = |world: &World| is_at(world, 3, addr(3)) && is_at(world, 4, addr(4));
         assert!(world.wait_until(secs(10), met).await.is_some());
@@ -112,7 +113,7 @@ fn unreachable_node_reports_it_and_recovers() {
         world.network.unplug(addr(55));
         let (events, listener) = record();
         // With this version, the node cannot ask a peer to dial it, and learns of the fault from missing probes.
-        let node = world.builder(5).advertise(addr(55)).network(machine).max_wire_version(4);
+        let node = world.builder(5).advertise_addr(addr(55)).network(machine).max_wire_version(4);
         world.add(node.subscribe_node(listener.recipient()).seeds(seed(0))).await;
         let is_ready = |world: &World| world.nodes[5].join_state().is_ready();
         assert!(world.wait_until(secs(5), is_ready).await.is_some(), "the problem is not detected yet");
@@ -127,7 +128,9 @@ fn unreachable_node_reports_it_and_recovers() {
         ] {
             assert!(text.contains(&says), "{text}");
         }
-        assert!(!world.nodes[5].is_oldest() && (0..5).all(|i| world.nodes[i].join_state().is_ready()));
+        assert!(
+            !world.nodes[5].join_state().is_ready() && (0..5).all(|i| world.nodes[i].join_state().is_ready())
+        );
         sleep(secs(300)).await;
         assert!(matches!(reports(&events)[..], [NodeEvent::Unreachable { .. }]), "{:?}", reports(&events));
 

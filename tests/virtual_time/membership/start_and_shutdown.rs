@@ -5,12 +5,14 @@ use std::net::SocketAddr;
 use std::task::Poll;
 
 use actix::Arbiter;
+use actix_memberlist::discover::JoinError;
+use actix_memberlist::member_info::UpdateError;
 use actix_memberlist::network::Network;
 use actix_memberlist::network::memory::Stats;
+use actix_memberlist::node_actor::{Join, Leave, Members, SetMeta};
 use actix_memberlist::{
-    AskError, Broadcast, Cause, Cluster, ClusterBuilder, Config, Join, JoinError, Key, Leave, MemberEvent,
-    MemberState, Members, NodeEvent, NotSent, Replay, SendError, SetMeta, StartError, Stopped, Until,
-    UpdateError,
+    AskError, Broadcast, Cause, Cluster, ClusterBuilder, Config, Key, MemberEvent, MemberState, NodeEvent,
+    NotSent, Replay, SendError, StartError, Stopped, Until,
 };
 use futures_util::{FutureExt, StreamExt};
 use memberlist_tests::recorder::record;
@@ -34,7 +36,7 @@ fn failed_start_names_the_setting_and_leaves_nothing_bound() {
             Cluster::builder(name)
                 .network(world.network.clone())
                 .arbiter(actix::Arbiter::current())
-                .bind(addr(0))
+                .bind_addr(addr(0))
         };
         let cases: Vec<(ClusterBuilder, &str, &str, &str)> = vec![
             (node().config(slow), "probe_timeout", "2s", "at most probe_interval, 1s"),
@@ -44,12 +46,12 @@ fn failed_start_names_the_setting_and_leaves_nothing_bound() {
             (named(&"x".repeat(300)).plaintext(), "name", "300 bytes", "1 to 255 bytes"),
             (named("a\nb").plaintext(), "name", "3 bytes", "control"),
             (node().label("x".repeat(256)), "label", "256", "255"),
-            (node().bind(any), "advertise", "0.0.0.0:7946", ".advertise_addr(..)"),
-            (node().advertise(any), "advertise", "0.0.0.0:7946", "a unicast address"),
-            (node().advertise(group), "advertise", "224.0.0.1:7946", "a unicast address"),
-            (node().advertise(nobody), "advertise", "255.255.255.255:7946", "a unicast address"),
+            (node().bind_addr(any), "advertise", "0.0.0.0:7946", ".advertise_addr(..)"),
+            (node().advertise_addr(any), "advertise", "0.0.0.0:7946", "a unicast address"),
+            (node().advertise_addr(group), "advertise", "224.0.0.1:7946", "a unicast address"),
+            (node().advertise_addr(nobody), "advertise", "255.255.255.255:7946", "a unicast address"),
             (named("n"), "key", "10.0.0.1:7946", ".plaintext()"),
-            (named("n").bind(any).advertise(addr(0)), "key", "10.0.0.1:7946", ".key(..)"),
+            (named("n").bind_addr(any).advertise_addr(addr(0)), "key", "10.0.0.1:7946", ".key(..)"),
             (named("n").key(key()).config(half), "gossip_verify_incoming", "10.0.0.1:7946", ".plaintext()"),
         ];
         for (builder, field, value, limit) in cases {

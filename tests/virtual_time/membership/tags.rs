@@ -1,6 +1,6 @@
 //! Changes of single tags.
 
-use actix_memberlist::UpdateError;
+use actix_memberlist::member_info::UpdateError;
 use actix_memberlist::prelude::*;
 use memberlist_tests::{cluster_test, secs};
 

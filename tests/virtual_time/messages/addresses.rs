@@ -1,6 +1,7 @@
 //! Addresses travel between nodes, and reach only their own handlers.
 
 use actix::{Actor, Context, Handler, Message};
+use actix_memberlist::internal::serve_named;
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist::{
     Address, AskError, Cause, Cluster, Config, Exposed, MapOptions, MemberState, MessageType, NodeId,
@@ -211,7 +212,8 @@ fn recipient_delivers_a_burst_in_order_and_reports_later_losses() {
 #[test]
 fn changed_or_invented_address_reaches_no_handler() {
     with_workers(async |world, _| {
-        let _numbered = world.nodes[0].serve_at::<Item>(1, Worker.start().recipient()).unwrap();
+        let _numbered =
+            serve_named::<Item>(&world.nodes[0], 1, "numbered".into(), Worker.start().recipient()).unwrap();
         let exposed = expose_worker(&world.nodes[0]);
         let text = to_text(&exposed.address());
         let (number, node) = text.split_at(16);

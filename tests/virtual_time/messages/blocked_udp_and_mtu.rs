@@ -7,10 +7,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use actix::Message;
+use actix_memberlist::delegate_hooks::UserBytes;
 use actix_memberlist::network::memory::Link;
-use actix_memberlist::{
-    Cluster, Config, FromPeer, Key, MemberState, NodeId, PeerMessage, SendError, Until, UserBytes, Wire,
-};
+use actix_memberlist::peer_messages::FromPeer;
+use actix_memberlist::{Cluster, Config, Key, MemberState, NodeId, PeerMessage, SendError, Until, Wire};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use memberlist_protocol::wire::message::{Message as Said, UserBroadcast};
@@ -392,7 +392,7 @@ fn member_that_sends_from_another_address_is_known_by_its_name() {
                 if i == 1 {
                     // The host sends and dials from its first interface.
                     let machine = Machine::new(&world, &[1, 99], host(&[eth(99), eth(1)]));
-                    node = node.network(machine).bind(anywhere()).advertise(addr(1));
+                    node = node.network(machine).bind_addr(anywhere()).advertise_addr(addr(1));
                 }
                 if key {
                     node = node.key(Key::from_bytes(&[3; 32]).expect("a key"));

@@ -5,10 +5,12 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use actix::Message;
+use actix_memberlist::internal::send_encoded;
 use actix_memberlist::network::memory::Link;
+use actix_memberlist::peer_messages::Upload;
+use actix_memberlist::shared_values::Shared;
 use actix_memberlist::{
-    AskError, Cause, Cluster, Config, NotSent, PeerMessage, Select, Shared, SharedValue, Upload, handler_fn,
-    to_bytes,
+    AskError, Cause, Cluster, Config, NotSent, PeerMessage, Select, SharedValue, handler_fn, to_bytes,
 };
 use actix_memberlist_services::{Services, TopicEvent};
 use bytes::Bytes;
@@ -121,7 +123,7 @@ fn fanouts_and_encoded_messages_are_refused() {
     Log::of(|log| async move {
         let world = World::cluster(1, Config::lan(), 2).await;
         let (node, swapped, received) = (&world.nodes[0], Swapped::new(1, 0), serve(&world.nodes[1]));
-        let sent = world.peer(0, 1).send_encoded::<Swapped>(to_bytes(&swapped).unwrap());
+        let sent = send_encoded::<Swapped>(&world.peer(0, 1), to_bytes(&swapped).unwrap());
         assert_eq!(sent.unwrap().await, Err(REFUSED));
         assert_eq!(node.send_all(Select::Others, &swapped).queued, 1);
         let (_, answer) = node.ask_all(Select::Others, &swapped, secs(1)).next().await.unwrap();

@@ -9,8 +9,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use actix::Message;
+use actix_memberlist::delegate_hooks::UserBytes;
 use actix_memberlist::network::memory::{Link, Tap};
-use actix_memberlist::{Cluster, Config, FromPeer, Key, PeerMessage, SendError, UserBytes};
+use actix_memberlist::peer_messages::FromPeer;
+use actix_memberlist::{Cluster, Config, Key, PeerMessage, SendError};
 use bytes::Bytes;
 use memberlist_tests::altered_network::{Alteration, Altered};
 use memberlist_tests::recorder::{Records, record, record_slowly};
@@ -179,7 +181,7 @@ fn datagrams_for_an_old_instance_do_not_reach_the_new_instance() {
         let old = world.peer(0, 1);
         world.kill(1).await;
         // A new instance takes over the address before node 0 notices.
-        world.nodes[1] = world.builder(1).seed(77).start().await.expect("the node starts");
+        world.nodes[1] = world.builder(1).rng_seed(77).start().await.expect("the node starts");
         let ear = listen(&world.nodes[1], Duration::ZERO);
         for n in 0..100 {
             old.cast(&note(n)).expect("the peer is still considered alive");

@@ -6,7 +6,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use actix::{Actor, Context, Handler, Message, ResponseFuture};
-use actix_memberlist::{AskError, Cause, Config, MemberState, NotSent, PeerMessage, SendError, Upload};
+use actix_memberlist::peer_messages::Upload;
+use actix_memberlist::{AskError, Cause, Config, MemberState, NotSent, PeerMessage, SendError};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use memberlist_tests::members::with_cluster;

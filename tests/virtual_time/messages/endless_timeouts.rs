@@ -4,6 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use actix::Actor;
+use actix_memberlist::internal::refresh;
 use actix_memberlist::{Cluster, GracefulShutdown, MapOptions, Select, Until};
 use actix_memberlist_services::Services;
 use futures_util::StreamExt;
@@ -29,7 +30,7 @@ fn calls_of_a_node_accept_an_endless_timeout() {
         let maps = join_all(world.nodes.iter().map(open)).await;
         maps[0].insert(1, 2).unwrap();
         assert!(maps[0].flush(ENDLESS).await.is_complete());
-        assert!(maps[1].refresh(ENDLESS).await.is_complete());
+        assert!(refresh(&maps[1], ENDLESS).await.is_complete());
         assert!(maps[2].close(ENDLESS).await.is_complete());
 
         assert!(node.leave(ENDLESS).await.unwrap().announced);

@@ -4,9 +4,9 @@ use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 
 use actix::Message;
+use actix_memberlist::peer_messages::FromPeer;
 use actix_memberlist::{
-    AskError, Config, FromPeer, MemberEvent, PeerMessage, Replay, Until, channel, concurrent_handler_fn,
-    handler_fn,
+    AskError, Config, MemberEvent, PeerMessage, Replay, Until, channel, concurrent_handler_fn, handler_fn,
 };
 use futures_util::future::join_all;
 use memberlist_tests::log::Log;

@@ -4,7 +4,7 @@ mod errors;
 mod paths;
 
 use actix::{Actor, Context, Handler, Message};
-use actix_memberlist::{AskError, Cause, Config, Json, NotSent, PeerMessage};
+use actix_memberlist::{AskError, Cause, Config, Json, MapOptions, NotSent, PeerMessage};
 use memberlist_tests::log::Log;
 use memberlist_tests::members::with_cluster;
 use memberlist_tests::{World, secs};
@@ -75,9 +75,10 @@ fn added_and_reordered_fields_are_accepted_and_a_missing_one_is_logged_by_name()
 #[test]
 fn two_releases_share_one_map() {
     with_cluster(2, Config::lan(), 2, async |world| {
-        let old = world.nodes[0].shared_map::<u8, Json<OldCart>>("carts").await.unwrap();
+        let old =
+            world.nodes[0].shared_map_with::<u8, Json<OldCart>>("carts", MapOptions::new()).await.unwrap();
         old.insert(1, Json(OldCart { owner: "ann".into(), items: 1 })).unwrap();
-        let new = world.nodes[1].shared_map::<u8, Json<Cart>>("carts").await.unwrap();
+        let new = world.nodes[1].shared_map_with::<u8, Json<Cart>>("carts", MapOptions::new()).await.unwrap();
         new.insert(2, cart(10, 2)).unwrap();
         sleep(secs(1)).await;
         assert_eq!((new.get(&1), new.get(&2)), (Some(cart(0, 1)), Some(cart(10, 2))));

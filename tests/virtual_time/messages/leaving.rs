@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use actix::{Message, Recipient};
 use actix_memberlist::network::memory::Link;
+use actix_memberlist::peer_messages::Upload;
 use actix_memberlist::testing::Strikes;
 use actix_memberlist::{
-    AskError, BeforeLeave, Cause, Config, GracefulShutdown, MemberState, NotSent, PeerMessage, Upload,
+    AskError, BeforeLeave, Cause, Config, GracefulShutdown, MemberState, NotSent, PeerMessage,
     concurrent_handler_fn, handler_fn,
 };
 use actix_memberlist_services::{Choice, Services};

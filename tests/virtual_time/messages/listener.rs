@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use actix_memberlist::{Broadcast, BroadcastSent, Cluster, UserBytes};
+use actix_memberlist::delegate_hooks::UserBytes;
+use actix_memberlist::{Broadcast, BroadcastSent, Cluster};
 use bytes::Bytes;
 use memberlist_tests::recorder::{Records, record_slowly};
 use memberlist_tests::{ms, secs};

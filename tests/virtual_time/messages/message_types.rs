@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use actix::{Actor, Addr, Context, Handler, Message};
+use actix_memberlist::internal::{at_handler, serve_named};
 use actix_memberlist::{AskError, Cause, Cluster, Config, NotSent, PeerMessage, StartError};
 use memberlist_tests::log::Log;
 use memberlist_tests::members::with_cluster;
@@ -334,12 +335,12 @@ fn schemas_of_large_numbered_and_loopback_messages_are_compared_too() {
         node.serve::<Number>(bank.clone().recipient()).unwrap().detach();
         let large = Numbers { all: vec![1; 100_000] };
         assert_eq!(peer.send(&large).unwrap().await, refused);
-        node.serve_at::<Pay>(1, bank.clone().recipient()).unwrap().detach();
-        node.serve_at::<Bonus>(2, bank.clone().recipient()).unwrap().detach();
+        serve_named::<Pay>(node, 1, "numbered".into(), bank.clone().recipient()).unwrap().detach();
+        serve_named::<Bonus>(node, 2, "numbered".into(), bank.clone().recipient()).unwrap().detach();
         for _ in 0..2 {
-            assert_eq!(peer.at(1).send(&Pay::default()).unwrap().await, Ok(()));
-            assert_eq!(peer.at(2).send(&Pay::default()).unwrap().await, refused);
-            assert_eq!(peer.at(2).send(&Bonus::default()).unwrap().await, Ok(()));
+            assert_eq!(at_handler(peer, 1).send(&Pay::default()).unwrap().await, Ok(()));
+            assert_eq!(at_handler(peer, 2).send(&Pay::default()).unwrap().await, refused);
+            assert_eq!(at_handler(peer, 2).send(&Bonus::default()).unwrap().await, Ok(()));
         }
         node.serve::<Bonus>(bank.recipient()).unwrap().detach();
         assert_eq!(node.loopback().send(&Pay::default()).unwrap().await, refused);
@@ -355,5 +356,8 @@ struct Named;
 
 #[test]
 fn derived_kind_names_the_package_the_type_and_its_version() {
-    assert_eq!((Named::KIND, Named::LANE), ("memberlist-tests.Named/3", actix_memberlist::Lane::Urgent));
+    assert_eq!(
+        (Named::KIND, Named::LANE),
+        ("memberlist-tests.Named/3", actix_memberlist::peer_messages::Lane::Urgent)
+    );
 }

@@ -5,7 +5,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use actix::{Actor, AsyncContext, Context, Handler, Message, MessageResult, WrapFuture};
-use actix_memberlist::{AskError, Cause, Cluster, Config, NotSent, PeerMessage, Upload, to_bytes};
+use actix_memberlist::internal::{
+    LibraryHandlers, at_handler, send_encoded, serve_in_place, serve_named, upload_at,
+};
+use actix_memberlist::peer_messages::Upload;
+use actix_memberlist::{AskError, Cause, Cluster, Config, NotSent, PeerMessage, to_bytes};
 use futures_util::future::join_all;
 use memberlist_tests::members::with_cluster;
 use memberlist_tests::{ms, secs};
@@ -53,7 +57,7 @@ impl Handler<Word> for Receiver {
 fn serve(node: &Cluster, own: u64, pause: Duration) -> Rc<RefCell<Vec<u64>>> {
     let heard = Rc::<RefCell<Vec<u64>>>::default();
     let desk = Receiver { own, pause, heard: heard.clone() }.start();
-    node.serve_at::<Number>(own, desk.recipient()).unwrap().detach();
+    serve_named::<Number>(node, own, "numbered".into(), desk.recipient()).unwrap().detach();
     heard
 }
 
@@ -70,16 +74,16 @@ fn upload_goes_to_the_handler_with_its_number() {
         let (peer, body) = (world.peer(0, 1), futures_util::stream::empty);
         let serve = |own| {
             let desk = Receiver { own, pause: Duration::ZERO, heard: Rc::default() }.start();
-            world.nodes[1].serve_upload_at::<Number>(own, desk.recipient()).unwrap()
+            LibraryHandlers(&world.nodes[1]).serve_upload_at::<Number>(own, desk.recipient()).unwrap()
         };
         let (_plain, _other, large) = (serve(0), serve(100), serve(u64::MAX / 2));
         for own in [0, 100, u64::MAX / 2] {
-            assert_eq!(peer.upload_at(own, &Number(7), body()).await, Ok(own + 7));
+            assert_eq!(upload_at(&peer, own, &Number(7), body()).await, Ok(own + 7));
         }
-        assert_eq!(peer.at(100).upload(&Number(7), body()).await, Ok(7));
+        assert_eq!(at_handler(&peer, 100).upload(&Number(7), body()).await, Ok(7));
         drop(large);
         let refused = Err(AskError::NotSent(NotSent::Never(Cause::NoHandler)));
-        assert_eq!(peer.upload_at(u64::MAX / 2, &Number(7), body()).await, refused);
+        assert_eq!(upload_at(&peer, u64::MAX / 2, &Number(7), body()).await, refused);
     });
 }
 
@@ -92,23 +96,23 @@ fn numbered_handlers_have_queues_of_their_own() {
             serve(&world.nodes[1], own, Duration::ZERO);
         }
         for own in [0, 1, 0x1f, u64::MAX / 2] {
-            assert_eq!(peer.at(own).ask(&Number(7), TIMEOUT).await.unwrap(), own + 7);
+            assert_eq!(at_handler(&peer, own).ask(&Number(7), TIMEOUT).await.unwrap(), own + 7);
         }
         assert_eq!(peer.ask(&Number(7), TIMEOUT).await.unwrap(), 7);
-        let nobody = peer.at(2).ask(&Number(7), TIMEOUT).await;
+        let nobody = at_handler(&peer, 2).ask(&Number(7), TIMEOUT).await;
         assert!(matches!(nobody, Err(AskError::NotSent(NotSent::Never(Cause::NoHandler)))), "{nobody:?}");
         // A slow handler delays only its own messages, and no message is refused.
         let slow = serve(&world.nodes[1], 3, secs(1));
-        let sent: Vec<_> = (0..3000).map(|n| peer.at(3).send(&Number(n)).unwrap()).collect();
+        let sent: Vec<_> = (0..3000).map(|n| at_handler(&peer, 3).send(&Number(n)).unwrap()).collect();
         sleep(secs(1)).await;
-        assert_eq!(peer.at(1).ask(&Number(1), ms(50)).await.unwrap(), 2);
+        assert_eq!(at_handler(&peer, 1).ask(&Number(1), ms(50)).await.unwrap(), 2);
         assert!(join_all(sent).await.iter().all(Result::is_ok));
         sleep(secs(3000)).await;
         assert_eq!(*slow.borrow(), (0..3000).collect::<Vec<_>>());
         // A message that was encoded once can be sent several times.
         let bytes = to_bytes(&Number(9)).unwrap();
         for own in [1, 0x1f] {
-            assert_eq!(peer.at(own).send_encoded::<Number>(bytes.clone()).unwrap().await, Ok(()));
+            assert_eq!(send_encoded::<Number>(&at_handler(&peer, own), bytes.clone()).unwrap().await, Ok(()));
         }
     });
 }
@@ -125,8 +129,8 @@ fn loopback_peer_has_order_results_and_backpressure() {
         own.cast(&Number(5)).unwrap();
         sleep(secs(1)).await;
         let slow = serve(node, 7, ms(2));
-        let sent: Vec<_> = (0..5000).map(|n| own.at(7).send(&Number(n)).unwrap()).collect();
-        assert!(own.at(7).send(&Number(0)).is_err(), "the queue is full");
+        let sent: Vec<_> = (0..5000).map(|n| at_handler(&own, 7).send(&Number(n)).unwrap()).collect();
+        assert!(at_handler(&own, 7).send(&Number(0)).is_err(), "the queue is full");
         assert_eq!(join_all(sent).await.iter().filter(|sent| sent.is_ok()).count(), 5000);
         sleep(secs(60)).await;
         assert_eq!(*slow.borrow(), (0..5000).collect::<Vec<_>>());
@@ -163,9 +167,9 @@ fn loopback_messages_that_are_long_delay_only_their_own_kind() {
 #[test]
 fn function_handler_gets_messages_of_its_number_and_survives_a_panic() {
     with_cluster(3, Config::lan(), 2, async |world| {
-        let peer = world.peer(0, 1).at(4);
+        let peer = at_handler(&world.peer(0, 1), 4);
         let (heard, all) = std::sync::mpsc::channel();
-        let called = world.nodes[1].serve_in_place::<Word>(4, move |word| {
+        let called = serve_in_place::<Word>(&world.nodes[1], 4, move |word| {
             assert_ne!(word.msg.0, "panic");
             heard.send((word.from.name().to_owned(), word.msg.0)).unwrap();
         });
@@ -185,7 +189,7 @@ fn function_handler_gets_messages_of_its_number_and_survives_a_panic() {
 #[test]
 fn requests_that_wait_for_capacity_are_all_answered() {
     with_cluster(4, Config::lan(), 2, async |world| {
-        let peer = world.peer(0, 1).at(1);
+        let peer = at_handler(&world.peer(0, 1), 1);
         serve(&world.nodes[1], 1, Duration::ZERO);
         let ask = async |n| peer.ask_wait(&Number(n), secs(60)).await.unwrap().await;
         let answers = join_all((0..20_000).map(ask)).await;

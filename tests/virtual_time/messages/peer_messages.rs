@@ -6,9 +6,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use actix::{Actor, Context, Handler, Message, MessageResult, ResponseFuture};
-use actix_memberlist::{
-    AskError, Cause, Cluster, Config, FromPeer, LinkEvent, NotSent, PeerMessage, Select, SendError, Upload,
-};
+use actix_memberlist::peer_messages::{FromPeer, LinkEvent, Upload};
+use actix_memberlist::{AskError, Cause, Cluster, Config, NotSent, PeerMessage, Select, SendError};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{FutureExt, Stream, StreamExt};

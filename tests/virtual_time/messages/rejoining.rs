@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use actix_memberlist::{JoinError, MemberState, SendError};
+use actix_memberlist::discover::JoinError;
+use actix_memberlist::{MemberState, SendError};
 use memberlist_tests::{World, ms, secs, seed};
 use tokio::time::sleep;
 

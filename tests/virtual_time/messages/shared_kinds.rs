@@ -1,6 +1,7 @@
 //! Different types under one KIND.
 
 use actix::{Actor, Context, Handler, Message};
+use actix_memberlist::internal::{at_handler, serve_named};
 use actix_memberlist::{AskError, Cause, NotSent, PeerMessage, handler_fn};
 use actix_memberlist_services::Services;
 use futures_util::future::join_all;
@@ -73,11 +74,13 @@ fn types_are_checked_for_any_number_of_handlers() {
         let worker = Worker.start();
         let peer = world.peer(1, 0);
         for number in 1..=5000 {
-            world.nodes[0].serve_at::<Item>(number, worker.clone().recipient()).unwrap().detach();
-            assert_eq!(peer.at(number).ask(&Item(1), TIMEOUT).await, Ok(()));
+            serve_named::<Item>(&world.nodes[0], number, "numbered".into(), worker.clone().recipient())
+                .unwrap()
+                .detach();
+            assert_eq!(at_handler(&peer, number).ask(&Item(1), TIMEOUT).await, Ok(()));
         }
 
-        for handler in [1, 3072, 3073, 5000].map(|number| peer.at(number)) {
+        for handler in [1, 3072, 3073, 5000].map(|number| at_handler(&peer, number)) {
             let refused = handler.ask(&SignedItem(1), TIMEOUT).await;
             assert_eq!(refused, Err(AskError::NotSent(NotSent::Never(Cause::Undecodable))));
             assert_eq!(handler.ask(&Item(1), TIMEOUT).await, Ok(()));

@@ -8,10 +8,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use actix::{Actor, ActorContext, Addr, AsyncContext, Context, Handler, Message, MessageResult, WrapFuture};
+use actix_memberlist::delegate_hooks::UserBytes;
+use actix_memberlist::peer_messages::FromPeer;
+use actix_memberlist::shared_values::Shared;
 use actix_memberlist::testing::Strikes;
 use actix_memberlist::{
-    AskError, Cause, Cluster, Config, FromPeer, NodeId, NotSent, PeerMessage, Select, SendError, ShareError,
-    Shared, SharedValue, StartError, Stopped, Subscription, UserBytes,
+    AskError, Cause, Cluster, Config, NodeId, NotSent, PeerMessage, Select, SendError, ShareError,
+    SharedValue, StartError, Stopped, Subscription,
 };
 use bytes::Bytes;
 use futures_util::StreamExt;

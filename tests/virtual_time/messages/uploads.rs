@@ -4,7 +4,8 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use actix_memberlist::{AskError, Cause, Cluster, Config, NotSent, SendError, Upload, channel, handler_fn};
+use actix_memberlist::peer_messages::Upload;
+use actix_memberlist::{AskError, Cause, Cluster, Config, NotSent, SendError, channel, handler_fn};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
@@ -126,7 +127,7 @@ fn upload_for_an_old_instance_does_not_reach_the_new_instance() {
         let old = world.peer(1, 0);
         world.kill(0).await;
         // A new instance takes over the address before node 1 notices.
-        world.nodes[0] = world.builder(0).seed(77).start().await.unwrap();
+        world.nodes[0] = world.builder(0).rng_seed(77).start().await.unwrap();
         let (handler, mut uploads) = channel::<Upload<Work>>();
         world.nodes[0].serve_upload(handler).unwrap().detach();
 

@@ -142,7 +142,7 @@ fn message_for_an_old_instance_does_not_reach_the_new_instance() {
         let old = world.peer(0, 1);
         world.kill(1).await;
         // A new instance takes over the address before node 0 notices.
-        let again = world.builder(1).seed(77).start().await.expect("the node starts");
+        let again = world.builder(1).rng_seed(77).start().await.expect("the node starts");
         let heard = listen(&again);
         old.cast_bytes(text(1)).expect("the message is accepted");
         let delivery = old.send_bytes(text(0)).expect("the peer is still considered alive");

@@ -1,6 +1,7 @@
 //! Casts, broadcasts and pings in TCP-only mode.
 
-use actix_memberlist::{Broadcast, UserBytes};
+use actix_memberlist::Broadcast;
+use actix_memberlist::delegate_hooks::UserBytes;
 use bytes::Bytes;
 use memberlist_tests::campaign::seeds;
 use memberlist_tests::networks::Environment::{MeshTcpOnly, TcpOnly};

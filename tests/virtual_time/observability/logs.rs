@@ -1,10 +1,9 @@
 //! Log contents and rate limiting.
 
 use actix::{Actor, ActorContext, Context, Handler};
+use actix_memberlist::discover::JoinError;
 use actix_memberlist::network::Network;
-use actix_memberlist::{
-    AskError, Broadcast, Cluster, Config, JoinError, MemberEvent, MemberState, PeerMessage, Replay,
-};
+use actix_memberlist::{AskError, Broadcast, Cluster, Config, MemberEvent, MemberState, PeerMessage, Replay};
 use actix_memberlist_services::Services;
 use futures_util::future::join_all;
 use memberlist_protocol::wire::message::{Message, Nack};
@@ -85,8 +84,8 @@ fn refused_joins_and_taken_names_are_logged_once() {
     Log::of(|log| async move {
         let mut world = World::new(44, Config::lan());
         world.start(1).await;
-        let rival = Cluster::builder("n000").bind(addr(9)).plaintext().network(world.network.clone());
-        let rival = rival.arbiter(actix::Arbiter::current()).seed(1).without_watchdog().start().await;
+        let rival = Cluster::builder("n000").bind_addr(addr(9)).plaintext().network(world.network.clone());
+        let rival = rival.arbiter(actix::Arbiter::current()).rng_seed(1).without_watchdog().start().await;
         let rival = rival.expect("the node starts");
         for _ in 0..10 {
             assert!(matches!(rival.join(&["10.0.0.1:7946"]).await, Err(JoinError::Refused(_))));

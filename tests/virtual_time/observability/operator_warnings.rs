@@ -251,7 +251,7 @@ fn restarted(remembers: bool) {
         let previous_run = world.id(1).run();
         world.kill(1).await;
         log.clear();
-        let builder = world.builder(1).seed(99).key(key(1));
+        let builder = world.builder(1).rng_seed(99).key(key(1));
         let builder = if remembers { builder.memory_store(&store) } else { builder };
         world.nodes[1] = started(builder).await;
 

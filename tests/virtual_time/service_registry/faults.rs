@@ -116,7 +116,7 @@ impl Campaign {
         let strikes = Strikes::default();
         let seed = self.seed.wrapping_mul(1000).wrapping_add(self.runs);
         // The first node never stops, and the other nodes retry until they have joined it.
-        let builder = self.world.builder(i).seed(seed).strikes(strikes.clone()).seeds(["10.0.0.1:7946"]);
+        let builder = self.world.builder(i).rng_seed(seed).strikes(strikes.clone()).seeds(["10.0.0.1:7946"]);
         let node = builder.start().await.expect("the node failed to start");
         let id = node.view().local().id.clone();
         let services = Services::start(&node).await.expect("the registry failed to start");

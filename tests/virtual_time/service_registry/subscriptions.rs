@@ -160,7 +160,7 @@ impl Campaign {
     /// Starts or restarts a node.
     async fn start(&mut self, index: usize) {
         let seed = self.rng.random();
-        let node = self.world.builder(index).seed(seed).seeds(["10.0.0.1:7946"]).start().await.unwrap();
+        let node = self.world.builder(index).rng_seed(seed).seeds(["10.0.0.1:7946"]).start().await.unwrap();
         let services = Services::start(&node).await.unwrap();
         let run = node.view().local().id.run();
 

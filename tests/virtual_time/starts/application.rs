@@ -1,7 +1,7 @@
 //! The state of a replica: keyed actors and a shared map.
 
 use actix::prelude::*;
-use actix_memberlist::{Cluster, PeerMessage, SharedMap};
+use actix_memberlist::{Cluster, MapOptions, PeerMessage, SharedMap};
 use actix_memberlist_services::{Keyed, MemoryLeaseStore, Services};
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +22,7 @@ impl Application {
             carts = carts.keep_state();
         }
         let carts = carts.start().unwrap();
-        let flags = node.shared_map("flags").await.unwrap();
+        let flags = node.shared_map_with("flags", MapOptions::new()).await.unwrap();
         Self { carts, flags }
     }
 

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
-use actix_memberlist::{Resolver, Resolving};
+use actix_memberlist::discover::{Resolver, Resolving};
 use memberlist_tests::records::Records;
 use memberlist_tests::{addr, secs};
 use tokio::time::{Instant, sleep};

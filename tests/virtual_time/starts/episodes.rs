@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use actix_memberlist::JoinState;
+use actix_memberlist::discover::JoinState;
 use memberlist_tests::campaign::narrate;
 use memberlist_tests::{addr, ms, secs};
 use rand::RngExt;

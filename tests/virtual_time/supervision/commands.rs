@@ -1,9 +1,8 @@
 //! If an actor panics during a command, the command takes effect or its caller gets an error.
 
+use actix_memberlist::member_info::UpdateError;
 use actix_memberlist::testing::{Pair, Strikes};
-use actix_memberlist::{
-    Broadcast, Cause, Cluster, Config, NotSent, PeerMessage, Replay, UpdateError, handler_fn,
-};
+use actix_memberlist::{Broadcast, Cause, Cluster, Config, NotSent, PeerMessage, Replay, handler_fn};
 use memberlist_tests::recorder::record;
 use memberlist_tests::{World, paused, secs, seed};
 use serde::{Deserialize, Serialize};

@@ -181,11 +181,7 @@ impl Supervised for Probe {
     }
 }
 
-impl Child for Probe {
-    fn boot(&mut self, _: &mut Context<Self>) {
-        self.note("boot");
-    }
-}
+impl Child for Probe {}
 
 impl Handler<Do> for Probe {
     type Result = ();
@@ -235,7 +231,7 @@ impl Bench {
     async fn started() -> Self {
         let bench = Self::new(RestartPolicy::forever());
         bench.probe.send(note("first")).await.unwrap();
-        assert_eq!(bench.script.take_calls(), "new(1) started(1) boot(1) first(1)");
+        assert_eq!(bench.script.take_calls(), "new(1) started(1) first(1)");
         bench
     }
 
@@ -268,8 +264,7 @@ async fn plain_and_supervised(on_start: &[Step], on_message: &[Step], flush_time
     }
     sleep(secs(1)).await;
 
-    // Only the supervisor calls `boot`.
-    probes.map(|(_, script)| script.take_calls().replace(" boot(1)", ""))
+    probes.map(|(_, script)| script.take_calls())
 }
 
 /// Leaves out the calls of notifications, timers and streams.
@@ -406,7 +401,7 @@ fn restart_drops_the_old_instance_and_then_starts_a_new_one() {
         let weak = bench.probe.downgrade();
 
         let calls = bench.calls_after_panic().await;
-        assert!(calls.starts_with("restarting(1) drop(1) new(2) started(2) waited(2) boot(2) "), "{calls}");
+        assert!(calls.starts_with("restarting(1) drop(1) new(2) started(2) waited(2) "), "{calls}");
         assert!(["queued(2)", "scheduled(2)", "timer(2)"].iter().all(|call| calls.contains(call)), "{calls}");
 
         drop(bench.probe);
@@ -427,24 +422,17 @@ fn old_instance_keeps_its_guards_during_the_backoff() {
         sleep(ms(990)).await;
         assert_eq!(bench.script.take_calls(), "");
         sleep(ms(20)).await;
-        assert_eq!(bench.script.take_calls(), "restarting(1) drop(1) new(2) started(2) boot(2) scheduled(2)");
+        assert_eq!(bench.script.take_calls(), "restarting(1) drop(1) new(2) started(2) scheduled(2)");
     });
 }
 
 #[test]
 fn restart_survives_a_panic_in_each_of_its_steps() {
     let cases = [
-        ("restarting", "new(2) started(2) boot(2) queued(2)"),
-        ("drop", "new(2) started(2) boot(2) queued(2) scheduled(2)"),
-        ("new", "new(2) new(3) started(3) boot(3) queued(3) scheduled(3)"),
-        (
-            "started",
-            "new(2) started(2) restarting(2) drop(2) new(3) started(3) boot(3) queued(3) scheduled(3)",
-        ),
-        (
-            "boot",
-            "new(2) started(2) boot(2) restarting(2) drop(2) new(3) started(3) boot(3) queued(3) scheduled(3)",
-        ),
+        ("restarting", "new(2) started(2) queued(2)"),
+        ("drop", "new(2) started(2) queued(2) scheduled(2)"),
+        ("new", "new(2) new(3) started(3) queued(3) scheduled(3)"),
+        ("started", "new(2) started(2) restarting(2) drop(2) new(3) started(3) queued(3) scheduled(3)"),
     ];
     for (step, expected) in cases {
         Log::of(async |log| {
@@ -461,7 +449,7 @@ fn restart_survives_a_panic_in_each_of_its_steps() {
 
 #[test]
 fn broken_start_backs_off() {
-    for step in ["new", "started", "boot"] {
+    for step in ["new", "started"] {
         paused(async {
             let bench = Bench::started().await;
             bench.script.failing.replace(vec![step; 100]);

@@ -32,8 +32,14 @@ fn address_is_watched_after_a_panic() {
         let world = World::cluster(2, Config::lan(), 1).await;
         let machine = Machine::new(&world, &[1, 2, 3], host(&[eth(1)]));
         machine.moves(0, host(&[eth(1)]));
-        let node =
-            world.builder(1).bind(anywhere()).network(machine.clone()).seeds(seed(0)).start().await.unwrap();
+        let node = world
+            .builder(1)
+            .bind_addr(anywhere())
+            .network(machine.clone())
+            .seeds(seed(0))
+            .start()
+            .await
+            .unwrap();
         let mut restarted = Restarted::subscribe(&node);
         // Let the join finish first, because a join also changes the address.
         sleep(secs(1)).await;

@@ -53,15 +53,15 @@ impl Counter {
 
 impl Actor for Counter {
     type Context = Context<Self>;
+
+    fn started(&mut self, ctx: &mut Context<Self>) {
+        self.serving = self.node.serve(ctx.address().recipient()).ok();
+    }
 }
 
 impl Supervised for Counter {}
 
-impl Child for Counter {
-    fn boot(&mut self, ctx: &mut Context<Self>) {
-        self.serving = self.node.serve(ctx.address().recipient()).ok();
-    }
-}
+impl Child for Counter {}
 
 impl Handler<Order> for Counter {
     type Result = usize;

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use actix_memberlist::{Config, Shared, SharedValue, SyncState};
+use actix_memberlist::shared_values::{Shared, SyncState};
+use actix_memberlist::{Config, MapOptions, SharedValue};
 use memberlist_tests::log::Log;
 use memberlist_tests::wall_clock::WallClock;
 use memberlist_tests::{World, addr, paused, secs, seed};
@@ -16,7 +17,7 @@ use super::Restarted;
 async fn replicate_with_a_panic(reading: usize) -> Vec<&'static str> {
     // The failure detector would read the clock too.
     let world = World::cluster(1, Config { probe_interval: secs(0), ..Config::lan() }, 1).await;
-    let source = world.nodes[0].shared_map::<u32, u32>("map").await.unwrap();
+    let source = world.nodes[0].shared_map_with::<u32, u32>("map", MapOptions::new()).await.unwrap();
     source.insert(1, 1).unwrap();
     let clock = WallClock::new(&world.network);
     let node = world.builder(1).network(clock.clone()).seeds(seed(0)).start().await.unwrap();
@@ -24,7 +25,7 @@ async fn replicate_with_a_panic(reading: usize) -> Vec<&'static str> {
     let mut restarted = Restarted::subscribe(&node);
     // The first reading is on the caller's thread.
     clock.panic_after(1 + reading);
-    let copy = node.shared_map::<u32, u32>("map").await.unwrap();
+    let copy = node.shared_map_with::<u32, u32>("map", MapOptions::new()).await.unwrap();
     assert_eq!((copy.sync_state(), copy.len()), (SyncState::Synced, 1), "reading {reading}");
     for key in [2, 3] {
         world.network.unplug(addr(1));

@@ -1,7 +1,8 @@
 //! The uploads that run beside a load, and their handler.
 
 use actix::Message;
-use actix_memberlist::{AskError, Cluster, Peer, PeerMessage, Upload, handler_fn};
+use actix_memberlist::peer_messages::Upload;
+use actix_memberlist::{AskError, Cluster, Peer, PeerMessage, handler_fn};
 use bytes::Bytes;
 use futures_util::{TryStreamExt, stream};
 use memberlist_tests::campaign::Part;

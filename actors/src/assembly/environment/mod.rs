@@ -13,9 +13,9 @@ use std::time::Duration;
 use memberlist_protocol::config::address::{BindAddr, Seed};
 use memberlist_protocol::config::{Config, ConfigError, Preset, Span, parse};
 use memberlist_protocol::internal::SortedMap;
+use memberlist_protocol::internal::without_secrets;
 use memberlist_protocol::keyring::Key;
 use memberlist_protocol::membership::check_name;
-use memberlist_protocol::util::secrets::without_secrets;
 use memberlist_protocol::util::text::Shown;
 use zeroize::Zeroizing;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use super::{GracefulShutdown, Kind};
+use super::GracefulShutdown;
 use crate::cluster::WeakCluster;
 use crate::cluster::shutdown_controls::{Controls, Run};
 use crate::runtime::Latest;
@@ -26,8 +26,7 @@ pub(super) async fn exit_after_unfinished_startup(cluster: WeakCluster, controls
     let deadline = wait_for_stop_during_startup(&controls).await;
     let Some(cluster) = cluster.upgrade() else { return };
     // Build another handle to the application's shutdown from its controls.
-    let shutdown =
-        GracefulShutdown { controls, deadline, ..GracefulShutdown::new(&cluster, Kind::WithDrain) };
+    let shutdown = GracefulShutdown { controls, deadline, ..GracefulShutdown::new(&cluster) };
 
     // Even a very short deadline must leave time to detect a blocked startup, and then to leave on its behalf.
     let max_wait = deadline.max(2 * BLOCKED_THRESHOLD);

@@ -34,7 +34,6 @@ mod startup;
 mod steps;
 mod system_stop;
 mod variables;
-mod without_drain;
 
 /// The default time limit for a graceful shutdown. Kubernetes and most other platforms kill a process 30 s
 /// after SIGTERM, so this default leaves a margin of 5 s.
@@ -93,7 +92,6 @@ const MAX_DEADLINE: Duration = Duration::from_secs(365 * 24 * 3600);
 #[must_use = "a GracefulShutdown does nothing until `run` is called"]
 #[doc(alias = "SIGTERM", alias = "drain")]
 pub struct GracefulShutdown {
-    kind: Kind,
     cluster: Cluster,
     /// The state that all clones share with the signal thread.
     controls: Arc<Latest<Controls>>,
@@ -104,15 +102,6 @@ pub struct GracefulShutdown {
     /// Keeps the signal-handling thread running. The thread stops when the last clone of this sender is
     /// dropped.
     signal_thread: Option<Arc<oneshot::Sender<()>>>,
-}
-
-/// The two public shutdowns divide their time differently, and give a second signal different meanings.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
-    /// The application has created the `GracefulShutdown`.
-    WithDrain,
-    /// The application has called `Cluster::shutdown_on_signal`.
-    WithoutDrain,
 }
 
 /// The error of a [`GracefulShutdown`].
@@ -205,12 +194,11 @@ impl GracefulShutdown {
     /// Creates a shutdown that ignores signals, and waits for [`begin`](Self::begin).
     pub fn manual(cluster: &Cluster) -> Self {
         cluster.node().life.advance(Phase::Starting);
-        Self::new(cluster, Kind::WithDrain)
+        Self::new(cluster)
     }
 
-    fn new(cluster: &Cluster, kind: Kind) -> Self {
+    fn new(cluster: &Cluster) -> Self {
         Self {
-            kind,
             cluster: cluster.clone(),
             controls: Arc::new(Latest::new(Controls::default())),
             deadline: DEFAULT_DEADLINE,

@@ -8,7 +8,7 @@ use memberlist_protocol::internal::lock;
 use tokio::sync::oneshot;
 
 use super::forced_exit::exit_after_unfinished_startup;
-use super::{GracefulShutdown, Kind, begin, is_standalone};
+use super::{GracefulShutdown, begin, is_standalone};
 use crate::cluster::shutdown_controls::Controls;
 use crate::cluster::signals::{DUPLICATE_WINDOW, Signal, Signals};
 use crate::cluster::{Cluster, WeakCluster};
@@ -23,7 +23,6 @@ struct SignalThread {
     signals: Signals,
     cluster: WeakCluster,
     controls: Arc<Latest<Controls>>,
-    kind: Kind,
 }
 
 impl GracefulShutdown {
@@ -31,7 +30,6 @@ impl GracefulShutdown {
     pub(super) fn listen(self) -> io::Result<Self> {
         let cluster = self.cluster.downgrade();
         let controls = self.controls.clone();
-        let kind = self.kind;
         let (result_sender, result_receiver) = mpsc::channel();
         let (keep_running, shutdown_dropped) = oneshot::channel();
 
@@ -39,7 +37,7 @@ impl GracefulShutdown {
         thread::start("signals", async move || match Signals::listen() {
             Ok(signals) => {
                 let _ = result_sender.send(Ok(()));
-                SignalThread { signals, cluster, controls, kind }.run(shutdown_dropped).await;
+                SignalThread { signals, cluster, controls }.run(shutdown_dropped).await;
             }
             Err(error) => {
                 let _ = result_sender.send(Err(error));
@@ -77,7 +75,7 @@ impl SignalThread {
             let signal = self.signals.next().await;
             let Some(cluster) = self.cluster.upgrade() else { return };
 
-            if self.is_first_signal(&cluster) {
+            if is_first_signal(&cluster) {
                 self.handle_first_signal(signal, cluster);
                 self.signals.skip_duplicates().await;
             } else {
@@ -103,27 +101,19 @@ impl SignalThread {
         });
     }
 
-    /// Shortens a shutdown that has already begun. A shutdown with a drain is not shortened by SIGTERM, because some
-    /// process managers send that signal twice.
+    /// Shortens a shutdown that has already begun. SIGTERM does not, because some process managers send that signal
+    /// twice.
     fn handle_further_signal(&self, signal: Signal) {
-        let must_hurry = signal == Signal::Interrupt || self.kind == Kind::WithoutDrain;
         self.controls.modify(|controls| {
             controls.was_asked_to_stop = true;
-            controls.is_hurried |= must_hurry;
+            controls.is_hurried |= signal == Signal::Interrupt;
         });
     }
+}
 
-    /// Returns whether a signal begins the shutdown, rather than asking to shorten it.
-    fn is_first_signal(&self, cluster: &Cluster) -> bool {
-        match self.kind {
-            // A shutdown that has only just begun does not count, because another listener may have begun it for the
-            // same signal.
-            Kind::WithDrain => {
-                let shutdown_start = cluster.node().life.borrow().shutdown;
-                shutdown_start.is_none_or(|start| now() < start.began_at + DUPLICATE_WINDOW)
-            }
-            // Here, only an earlier request to this same shutdown counts.
-            Kind::WithoutDrain => !self.controls.borrow().was_asked_to_stop,
-        }
-    }
+/// Returns whether a signal begins the shutdown, rather than asking to shorten it. A shutdown that has only just begun
+/// does not count, because another listener may have begun it for the same signal.
+fn is_first_signal(cluster: &Cluster) -> bool {
+    let shutdown_start = cluster.node().life.borrow().shutdown;
+    shutdown_start.is_none_or(|start| now() < start.began_at + DUPLICATE_WINDOW)
 }

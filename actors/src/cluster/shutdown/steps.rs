@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use tokio::time::{sleep, sleep_until, timeout};
 
 use super::system_stop::{DeferredStop, warn_if_system_has_stopped};
-use super::{DEFAULT_DRAIN_DELAY, GracefulShutdown, Kind, ShutdownError, begin};
+use super::{DEFAULT_DRAIN_DELAY, GracefulShutdown, ShutdownError, begin};
 use crate::cluster::life::Phase;
 use crate::cluster::shutdown_controls::Run;
 use crate::public_types::Stopped;
@@ -88,11 +88,6 @@ impl GracefulShutdown {
 
     /// Gives the operators' commands time to respond with the report of the leave.
     async fn wait_for_commands(&self) {
-        // Avoid a needless timer, because the caller of `shutdown_on_signal` may have no runtime with timers.
-        if self.controls.borrow().waiting_commands == 0 {
-            return;
-        }
-
         let mut controls = self.controls.follow();
         let all_responded = controls.until(|controls| controls.waiting_commands == 0);
         let _ = timeout(REPORT_TIMEOUT, all_responded).await;
@@ -176,14 +171,10 @@ impl GracefulShutdown {
     }
 
     /// Waits until the server has had its time to finish the open requests.
-    pub(super) async fn requests_timeout(&self, began_at: Instant) {
-        // The server gets a share of the time that actually remains, and the rest is for the leave. If the signal
+    async fn requests_timeout(&self, began_at: Instant) {
+        // The server gets half of the time that actually remains, and the rest is for the leave. If the signal
         // arrived during startup, much more than the drain delay may have passed.
-        let remaining = time_until(began_at + self.deadline);
-        let max_wait = match self.kind {
-            Kind::WithDrain => remaining / 2,
-            Kind::WithoutDrain => remaining / 4 * 3,
-        };
+        let max_wait = time_until(began_at + self.deadline) / 2;
 
         // Both timers start now. Ctrl-C ends the maximum wait early, but not the minimum wait. That minimum shrinks
         // with a very short deadline.
@@ -203,8 +194,7 @@ impl GracefulShutdown {
         }
     }
 
-    /// Leaves the cluster in the remaining time. In a shutdown with a drain, Ctrl-C cancels that leave, and starts
-    /// a short one. Without a drain, a second signal abandons only the open requests.
+    /// Leaves the cluster in the remaining time. Ctrl-C cancels that leave, and starts a short one.
     async fn leave(&self) -> Result<LeaveReport, Stopped> {
         // The shutdown has usually begun already, unless the server has exited by itself.
         let began_at = begin(&self.cluster);
@@ -217,7 +207,7 @@ impl GracefulShutdown {
         let full_timeout = time_until(deadline).max(min_timeout);
         tokio::select! {
             biased;
-            () = self.hurried(), if self.kind == Kind::WithDrain => {}
+            () = self.hurried() => {}
             report = self.cluster.leave(full_timeout) => return report,
         }
 

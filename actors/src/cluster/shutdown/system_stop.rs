@@ -35,7 +35,8 @@ impl DeferredStop {
     /// Returns `None` unless `S` is the server of actix-web. Any other future may run application code, which needs
     /// the real system to find its system services.
     ///
-    /// The name of a type is only a guess. Released programs rely on it, because they pass their server to `run`.
+    /// The type is recognized by its name, because an application can pass the server to `run` without the feature
+    /// `actix-web`. A wrong guess would only lose this protection, and a test pins the name.
     pub(super) fn for_server<S>() -> Option<Self> {
         let is_actix_web = type_name::<S>().starts_with("actix_server::");
         if is_actix_web { Self::of_current_system() } else { None }

@@ -4,7 +4,7 @@ use std::env::VarError;
 use std::time::Duration;
 
 use memberlist_protocol::config::Span;
-use memberlist_protocol::util::secrets::without_secrets;
+use memberlist_protocol::internal::without_secrets;
 
 use super::ShutdownError;
 

@@ -105,7 +105,7 @@ pub trait Discover: Send + 'static {
         None
     }
 
-    /// Returns the name of this source for logs and for [`JoinState::Alone`](crate::JoinState::Alone).
+    /// Returns the name of this source for logs and for [`JoinState::Alone`](crate::discover::JoinState::Alone).
     ///
     /// The name should describe the configuration, such as `the file /etc/shop/seeds`, and must not contain
     /// secrets. The builder calls this method once. The default is based on the type name.
@@ -172,7 +172,7 @@ impl_fixed_source!(SocketAddr, seeds_of_addr);
 
 /// A seed source that resolves a DNS name: `host`, `host:port` or `_service._proto.domain`.
 ///
-/// The node's [`Resolver`](crate::Resolver) looks up the name again for each search.
+/// The node's [`Resolver`](crate::discover::Resolver) looks up the name again for each search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FromDns(
     /// The name as a fixed list of one seed, which is itself a source.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 mod dns;
 mod system;
 
-use memberlist_protocol::config::address::is_service;
+use memberlist_protocol::internal::is_service;
 
 #[cfg(feature = "dns")]
 pub use dns::DnsResolver;

@@ -6,7 +6,7 @@ macro_rules! replication_methods {
     ($handle:ident $(<$($element:ident),+>)?) => {
         impl$(<$($element),+>)? $handle$(<$($element),+>)? {
             /// Returns whether the local copy has completed its initial sync.
-            pub fn sync_state(&self) -> $crate::SyncState {
+            pub fn sync_state(&self) -> $crate::shared_values::SyncState {
                 self.local_map().sync_state()
             }
 
@@ -22,7 +22,7 @@ macro_rules! replication_methods {
             /// that has the value open). If the value is persisted, also waits until the writes are saved to
             /// its file.
             ///
-            /// After a [complete](crate::FlushReport::is_complete) flush, a read on any reachable holder whose
+            /// After a [complete](crate::shared_values::FlushReport::is_complete) flush, a read on any reachable holder whose
             /// copy is synced sees these writes or later writes.
             ///
             /// The timeout is `within`. The flush does not wait for a holder that is unreachable, suspect or
@@ -47,7 +47,7 @@ macro_rules! replication_methods {
             /// # }
             /// ```
             #[doc(alias = "read_your_writes")]
-            pub async fn flush(&self, within: std::time::Duration) -> $crate::FlushReport {
+            pub async fn flush(&self, within: std::time::Duration) -> $crate::shared_values::FlushReport {
                 self.local_map().flush(within).await
             }
 
@@ -64,22 +64,22 @@ macro_rules! replication_methods {
             /// All clones of this handle are closed too: reads find no entries, and writes fail with
             /// [`ShareError::Closed`](crate::ShareError::Closed). Dropping the handles does not close a
             /// value.
-            pub async fn close(&self, within: std::time::Duration) -> $crate::FlushReport {
+            pub async fn close(&self, within: std::time::Duration) -> $crate::shared_values::FlushReport {
                 self.local_map().close(within).await
             }
 
             /// Returns a watcher that reports future changes to this shared value, regardless of which node
             /// makes them.
             ///
-            /// Create the [`Watcher`](crate::Watcher) once, outside of any loop. A new watcher misses the changes that
+            /// Create the [`Watcher`](crate::shared_values::Watcher) once, outside of any loop. A new watcher misses the changes that
             /// were made before it.
-            pub fn watch(&self) -> $crate::Watcher {
-                $crate::Watcher::new(self.local_map())
+            pub fn watch(&self) -> $crate::shared_values::Watcher {
+                $crate::shared_values::Watcher::new(self.local_map())
             }
         }
 
         /// Creates a readiness check that passes once the shared value is
-        /// [synced](crate::SyncState::is_synced).
+        /// [synced](crate::shared_values::SyncState::is_synced).
         impl$(<$($element),+>)? From<&$handle$(<$($element),+>)?> for $crate::ReadinessCheck {
             fn from(handle: &$handle$(<$($element),+>)?) -> Self {
                 let local_map = std::sync::Arc::clone(handle.local_map());

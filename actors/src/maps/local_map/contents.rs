@@ -8,7 +8,7 @@
 use std::mem::take;
 
 use memberlist_protocol::sync::lww_map::eviction::Cutoffs;
-use memberlist_protocol::sync::lww_map::{Applied, Digest, Key, LwwMap, NoRoom, OVERHEAD, Page, Room, Write};
+use memberlist_protocol::sync::lww_map::{Applied, Digest, Key, LwwMap, NoRoom, OVERHEAD, Page, Write};
 use tokio::sync::broadcast;
 
 use super::write_log::WriteLog;
@@ -81,7 +81,7 @@ impl Contents {
     }
 
     /// Stores a write from a peer or a file. Unlike [`set`](Self::set), this does not add it to the write log.
-    pub(crate) fn apply(&mut self, write: Write, room: Room) -> Result<Applied, NoRoom> {
+    pub(crate) fn apply(&mut self, write: Write, room: usize) -> Result<Applied, NoRoom> {
         let key = self.needs_keys().then(|| write.shared_key());
         let applied = self.map.apply(write, room)?;
         self.record(applied, key);
@@ -94,7 +94,7 @@ impl Contents {
         key: &[u8],
         value: Option<&[u8]>,
         now: u64,
-        room: Room,
+        room: usize,
     ) -> Result<Applied, NoRoom> {
         let (applied, key) = self.map.set(key, value, now, room)?;
         let tracked_key = self.needs_keys().then(|| key.clone());

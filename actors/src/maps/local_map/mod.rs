@@ -53,10 +53,6 @@ const KEY_SAMPLE: usize = 64;
 pub(super) struct Common {
     pub(super) node: Arc<MessagingContext>,
     pub(super) clock: Arc<dyn Network>,
-    /// The total size, in bytes, of the maps that share the `max_shared_state` budget.
-    pub(super) pooled_bytes: AtomicUsize,
-    /// The total number of tombstones in the maps that share that budget.
-    pub(super) pooled_tombstones: AtomicUsize,
     /// The number of in-progress calls to leave the cluster. Local writes are rejected while this is not
     /// zero.
     pub(super) leaves_in_progress: AtomicUsize,
@@ -301,7 +297,7 @@ impl LocalMap {
         let old_revision = contents.revision;
         let old_visible_changes = contents.visible_changes;
 
-        self.with_accounting(&mut contents, |contents| self.expire(contents, now));
+        self.with_eviction(&mut contents, |contents| self.expire(contents, now));
         let result = change(&mut contents, now);
 
         let has_new_revision = contents.revision != old_revision;
@@ -375,7 +371,7 @@ impl LocalMap {
 
     /// Frees the map's contents, and stops the map's watchers and background tasks.
     pub(super) fn free(&self) {
-        self.update(|contents, _| self.with_accounting(contents, Contents::close));
+        self.update(|contents, _| self.with_eviction(contents, Contents::close));
         self.modify_status(|status| {
             status.is_closed = true;
             status.sync_state = SyncState::Unsynced;
@@ -416,7 +412,7 @@ impl LocalMap {
         MapMetrics {
             entries: contents.map.len() as u64,
             tombstones: contents.map.tombstones() as u64,
-            bytes: self.budgeted_size(&contents.map) as u64,
+            bytes: contents.map.memory() as u64,
             budget: self.budget() as u64,
             budget_used: self.budget_needed(&contents) as u64,
             evictions: health.evictions + contents.map.evicted().unprotected,

@@ -14,10 +14,6 @@ use crate::runtime::store::MemoryStore;
 const MIN_TTL: Duration = Duration::from_millis(1);
 
 /// The default memory budget of a map, in bytes.
-///
-/// A map without options is limited by `max_shared_state` instead. This budget is large enough for any map
-/// that fits into the default `max_shared_state`, even a map of minimal entries. Opening a map with options
-/// therefore never reduces the map's capacity.
 const DEFAULT_MAX_BYTES: usize = 80 << 20;
 
 /// The size from which a persistent map has a journal, in bytes. After a crash, version 0.1.3 would miss the
@@ -37,12 +33,12 @@ pub(crate) const DEFAULT_JOURNAL_FROM: usize = 1 << 20;
 #[must_use]
 pub struct MapOptions {
     pub(crate) ttl: Option<Duration>,
-    pub(crate) budget: Budget,
+    pub(crate) max_bytes: usize,
     pub(crate) file: Option<File>,
     pub(crate) allows_other_types: bool,
     /// Whether a peer's write to an unknown key is accepted even if it is dated more than an hour in the future.
     pub(crate) accepts_future_writes: bool,
-    /// If set, the map evicts entries instead of refusing writes. It must have a TTL and its own budget.
+    /// If set, the map evicts entries instead of refusing writes. It must have a TTL.
     pub(crate) eviction: Option<&'static Policy>,
     /// Whether the application lets old entries expire early. Two copies can then be too large to merge.
     pub(crate) expires_early: bool,
@@ -51,15 +47,6 @@ pub struct MapOptions {
     /// The size from which a persistent map appends its changes to a journal, in bytes.
     pub(crate) journal_from: usize,
     pub(crate) has_readiness_check: bool,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Budget {
-    /// The map has its own memory limit, in bytes.
-    Own(usize),
-    /// The map shares the `max_shared_state` limit with other maps. Its size is measured as the bytes of its
-    /// keys and values.
-    Pooled,
 }
 
 #[derive(Clone, Debug)]
@@ -76,7 +63,7 @@ impl MapOptions {
     pub fn new() -> Self {
         Self {
             ttl: None,
-            budget: Budget::Own(DEFAULT_MAX_BYTES),
+            max_bytes: DEFAULT_MAX_BYTES,
             file: None,
             allows_other_types: false,
             accepts_future_writes: false,
@@ -86,11 +73,6 @@ impl MapOptions {
             journal_from: DEFAULT_JOURNAL_FROM,
             has_readiness_check: false,
         }
-    }
-
-    /// Returns the options of maps that are opened without explicit options.
-    pub(crate) fn pooled() -> Self {
-        Self { budget: Budget::Pooled, allows_other_types: true, ..Self::new() }
     }
 
     /// Sets the time to live: an entry expires this long after its last write. Reading or replicating an
@@ -132,7 +114,7 @@ impl MapOptions {
     ///
     /// The default is 80 MiB. A budget of 8 MiB has space for the tombstones of about 250,000 short keys.
     pub fn max_bytes(self, max_bytes: usize) -> Self {
-        Self { budget: Budget::Own(max_bytes), ..self }
+        Self { max_bytes, ..self }
     }
 
     /// Persists the map in a file, so that it survives a shutdown of all replicas.
@@ -205,7 +187,7 @@ impl MapOptions {
     }
 
     /// Keeps the replica [unready](crate::Cluster::add_readiness_check) while the value opens, and then until it is
-    /// [synced](crate::SyncState::is_synced) or closed. No check remains if opening fails or is cancelled.
+    /// [synced](crate::shared_values::SyncState::is_synced) or closed. No check remains if opening fails or is cancelled.
     ///
     /// Use this option at startup. A replica that is already serving would give up its requests, keys and work
     /// until the value is synced.
@@ -225,10 +207,6 @@ impl MapOptions {
             ));
         }
         Ok(())
-    }
-
-    pub(crate) fn has_own_budget(&self) -> bool {
-        self.budget != Budget::Pooled
     }
 }
 

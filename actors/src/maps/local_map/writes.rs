@@ -5,11 +5,10 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use memberlist_protocol::internal::lock;
-use memberlist_protocol::sync::lww_map::{Applied, Digest, LwwMap, NoRoom, OVERHEAD, Page, Room, Write};
+use memberlist_protocol::sync::lww_map::{Applied, Digest, LwwMap, NoRoom, OVERHEAD, Page, Write};
 
 use super::budget::Writer;
 use super::contents::{Contents, Phase};
-use super::options::Budget;
 use super::{LocalMap, MAX_CLOCK_SKEW};
 use crate::metrics::DropReason;
 use crate::public_types::{MissingReason, SendError, ShareError};
@@ -106,7 +105,7 @@ impl LocalMap {
         changes: &[(Vec<u8>, Option<Vec<u8>>)],
     ) -> Result<(), (usize, ShareError)> {
         // Start from the current values of the keys, because a change frees the memory of the value that it replaces.
-        let unlimited = Room::Size(usize::MAX);
+        let unlimited = usize::MAX;
         let mut scratch = if self.options.ttl.is_some() { LwwMap::expiring() } else { LwwMap::default() };
         for (key, _) in changes {
             if let Some(write) = self.read(|map| map.get(key)) {
@@ -116,15 +115,15 @@ impl LocalMap {
 
         // The scratch map may grow by as much as the real map has free.
         let contents = self.contents();
-        let free_bytes = self.budget().saturating_sub(self.budget_used(&contents));
+        let free_bytes = self.budget().saturating_sub(contents.map.memory());
         let tombstones = contents.map.tombstones();
         drop(contents);
-        let max_scratch_size = self.budgeted_size(&scratch).saturating_add(free_bytes);
+        let max_scratch_size = scratch.memory().saturating_add(free_bytes);
 
         for (index, (key, value)) in changes.iter().enumerate() {
             self.check_size(key, value.as_deref()).map_err(|error| (index, error))?;
             let _ = scratch.set(key, value.as_deref(), 0, unlimited);
-            if self.budgeted_size(&scratch) > max_scratch_size {
+            if scratch.memory() > max_scratch_size {
                 return Err((index, ShareError::Full { max: self.budget(), tombstones }));
             }
         }
@@ -196,7 +195,7 @@ impl LocalMap {
             let old_len = contents.map.len();
             // A new revision makes the map's file store the new expiry cutoff.
             contents.revision += 1;
-            self.with_accounting(contents, |contents| contents.expire(time));
+            self.with_eviction(contents, |contents| contents.expire(time));
             old_len - contents.map.len()
         });
         lock(&self.health).evictions += evicted as u64;
@@ -223,18 +222,14 @@ impl LocalMap {
         now: u64,
     ) -> Result<(), ShareError> {
         let room = self.room(contents, Writer::ThisNode);
-        let result = self.with_accounting(contents, |contents| contents.set(key, value, now, room));
+        let result = self.with_eviction(contents, |contents| contents.set(key, value, now, room));
 
         match result {
             Ok(Applied::Outdated | Applied::Expired) => Err(ShareError::Clock),
             Ok(_) => Ok(()),
             Err(NoRoom(_)) => {
                 self.node().core.counters.count_drop(DropReason::Unshared);
-                let tombstones = match self.options.budget {
-                    Budget::Own(_) => contents.map.tombstones(),
-                    Budget::Pooled => self.common.pooled_tombstones.load(Relaxed),
-                };
-                Err(ShareError::Full { max: self.budget(), tombstones })
+                Err(ShareError::Full { max: self.budget(), tombstones: contents.map.tombstones() })
             }
         }
     }

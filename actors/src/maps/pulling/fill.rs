@@ -148,7 +148,7 @@ impl Fill {
             if cutoff > contents.map.expired_before() {
                 contents.revision += 1;
             }
-            self.map.local.with_accounting(contents, |contents| contents.expire(cutoff));
+            self.map.local.with_eviction(contents, |contents| contents.expire(cutoff));
         });
     }
 

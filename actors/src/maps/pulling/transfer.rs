@@ -210,7 +210,7 @@ impl Puller {
                     contents.map.page(&Digest::default(), cursor.as_deref(), MAX_PAGE_BYTES);
                 writes.retain(|write| is_unconfirmed(write, before, peer_keys));
                 dropped += writes.iter().filter(|write| write.value().is_some()).count();
-                self.map.local.with_accounting(contents, |contents| {
+                self.map.local.with_eviction(contents, |contents| {
                     for write in &writes {
                         contents.forget(write);
                     }

@@ -3,7 +3,7 @@
 use std::io::ErrorKind::{QuotaExceeded, StorageFull};
 use std::time::Duration;
 
-use memberlist_protocol::sync::lww_map::{Room, Write};
+use memberlist_protocol::sync::lww_map::Write;
 use memberlist_protocol::sync::map_file::journal::{self, Replay};
 use memberlist_protocol::sync::map_file::{MapFile, MapFileError};
 use tokio::task::yield_now;
@@ -167,7 +167,7 @@ impl Saver {
 
     async fn restore_writes(&self, writes: &[Write]) {
         let local_map = &self.map.local;
-        let no_limit = Room::Memory(usize::MAX);
+        let no_limit = usize::MAX;
 
         for (index, batch) in writes.chunks(RESTORE_BATCH_LEN).enumerate() {
             if index > 0 {
@@ -176,7 +176,7 @@ impl Saver {
             local_map.update(|contents, _| {
                 for write in batch {
                     let write = write.clone();
-                    let _ = local_map.with_accounting(contents, |contents| contents.apply(write, no_limit));
+                    let _ = local_map.with_eviction(contents, |contents| contents.apply(write, no_limit));
                 }
             });
         }
@@ -185,7 +185,7 @@ impl Saver {
     fn check_restored_size(&self) -> Result<(), String> {
         let local_map = &self.map.local;
         let is_too_large = local_map.update(|contents, _| {
-            let exceeds_limit = local_map.budget_used(contents) > local_map.limit(Writer::Peer);
+            let exceeds_limit = contents.map.memory() > local_map.limit(Writer::Peer);
             // An evicting map never exceeds its limit. Some evictions are normal, because the files of a full map
             // also have entries that were evicted before.
             let has_evicted_most = contents.map.evicted().protected > contents.map.len() as u64;

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use memberlist_protocol::link::{Carrier, Lane};
-use memberlist_protocol::wire::hashicorp::body::Told;
+use memberlist_protocol::wire::hashicorp::push_pull::UserMessage;
 use memberlist_protocol::wire::native as codec;
 use memberlist_protocol::wire::stream::StreamKind;
 use tokio::time::timeout;
@@ -70,7 +70,7 @@ pub(super) async fn run(
         };
         let Some(message) = take_message(link, carrier) else { continue };
         let mut encoded = Vec::with_capacity(HEADER_CAPACITY + message.payload.len());
-        Told { bytes: &message.payload, old: false }.write(&mut encoded);
+        UserMessage { bytes: &message.payload, old: false }.write(&mut encoded);
 
         let mut stream = FramedStream::new(&node.local, connection);
         stream.open(StreamKind::User).await?;

@@ -6,9 +6,7 @@ use tracing::Metadata;
 /// problems, and uses this value to avoid reporting a problem twice.
 ///
 /// The cause is stored as the name of the `tracing` event. The usual formatters do not print that name.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum LogCause {
     /// This node refused a packet, a stream or a joining peer, or a peer refused this node.
     RefusedPeer,

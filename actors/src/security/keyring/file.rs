@@ -106,6 +106,26 @@ fn parse_key_id(line: &str) -> Option<KeyId> {
     Some(KeyId::from_bytes(number.to_be_bytes()))
 }
 
+/// The reason why a keyring file cannot be used.
+#[derive(Debug)]
+pub(super) enum Unusable {
+    Read(io::Error),
+    Write(io::Error),
+    /// A phrase that completes a sentence about the file.
+    Because(String),
+}
+
+impl Unusable {
+    fn into_start_error(self, file: String) -> StartError {
+        let (why, source) = match self {
+            Self::Read(error) => (format!("cannot be read: {error}"), Some(error)),
+            Self::Write(error) => (format!("cannot be written: {error}"), Some(error)),
+            Self::Because(why) => (why, None),
+        };
+        StartError::KeyringFile { file, why, source }
+    }
+}
+
 /// Loads the keys from the keyring file at startup. If the file does not exist, creates it from the
 /// configured keys.
 pub(crate) async fn open(
@@ -120,31 +140,38 @@ pub(crate) async fn open(
     } else {
         load_or_create(file, configured, &node)
     };
-    result.map_err(|why| StartError::KeyringFile { file: location, why })
+    result.map_err(|unusable| unusable.into_start_error(location))
 }
 
 async fn load_off_thread(
     file: KeyringFile,
     configured: Option<Keyring>,
     node: String,
-) -> Result<Keyring, String> {
+) -> Result<Keyring, Unusable> {
     let loading = on_own_thread("keyring file", move || load_or_create(file, configured, &node));
     match tokio::time::timeout(READ_TIMEOUT, loading).await {
         Ok(Ok(result)) => result,
-        Ok(Err(thread_error)) => Err(format!("cannot be read: {thread_error}")),
-        Err(_) => Err(format!("cannot be read: timed out after {READ_TIMEOUT:?}")),
+        Ok(Err(thread_error)) => Err(Unusable::Read(io::Error::other(thread_error))),
+        Err(_) => {
+            let message = format!("timed out after {READ_TIMEOUT:?}");
+            Err(Unusable::Read(io::Error::new(io::ErrorKind::TimedOut, message)))
+        }
     }
 }
 
-/// Returns the keyring that `file` backs. An error is a phrase that completes a sentence about the file.
-fn load_or_create(mut file: KeyringFile, configured: Option<Keyring>, node: &str) -> Result<Keyring, String> {
-    let contents = file.load().map_err(|error| format!("cannot be read: {error}"))?;
+/// Returns the keyring that `file` backs.
+fn load_or_create(
+    mut file: KeyringFile,
+    configured: Option<Keyring>,
+    node: &str,
+) -> Result<Keyring, Unusable> {
+    let contents = file.load().map_err(Unusable::Read)?;
     let Some(contents) = contents else { return create(file, configured, node) };
     let stored_keys = Keys::decode(&contents).map_err(|error| {
-        format!(
+        Unusable::Because(format!(
             "is invalid: {error}. Repair the file, or replace its contents with the cluster's current key; without the \
              file, the node would start with its configured key, which may be outdated"
-        )
+        ))
     })?;
 
     if file.is_readable_by_others() {
@@ -154,9 +181,11 @@ fn load_or_create(mut file: KeyringFile, configured: Option<Keyring>, node: &str
 }
 
 /// Creates the file from the configured keys.
-fn create(file: KeyringFile, configured: Option<Keyring>, node: &str) -> Result<Keyring, String> {
-    let keyring = configured
-        .ok_or("does not exist yet; for the first start, also provide the cluster's key with .key(..)")?;
+fn create(file: KeyringFile, configured: Option<Keyring>, node: &str) -> Result<Keyring, Unusable> {
+    let Some(keyring) = configured else {
+        let why = "does not exist yet; for the first start, also provide the cluster's key with .key(..)";
+        return Err(Unusable::Because(why.to_owned()));
+    };
     let key_id = keyring.keys().primary().id();
     let location = file.location();
     keyring.store_in(file, None)?;
@@ -170,7 +199,7 @@ fn restore(
     stored_keys: Keys,
     configured: Option<Keyring>,
     node: &str,
-) -> Result<Keyring, String> {
+) -> Result<Keyring, Unusable> {
     // The application may hold a clone of the configured keyring, so that keyring is reused, and receives the stored
     // keys at the end. Without one, the stored primary key counts as the configured key.
     let keyring = configured.unwrap_or_else(|| Keyring::new(stored_keys.primary().clone()));
@@ -192,7 +221,7 @@ fn restore(
             "which remains as a fallback"
         };
         tracing::warn!(
-            name: crate::LogCause::KeyInUse.event_name(),
+            name: logs::LogCause::KeyInUse.event_name(),
             %node, file = %file.location(), in_use = %primary_id, configured = %configured_id,
             "using the key from the keyring file instead of the configured key, {advice}"
         );

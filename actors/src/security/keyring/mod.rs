@@ -27,6 +27,7 @@ use crate::security::rotations::ActiveRotations;
 
 mod file;
 
+use file::Unusable;
 pub(crate) use file::{KeyringFile, open};
 
 /// How long a key rotation command waits for the keyring file to be written. The node that sent the command
@@ -330,22 +331,22 @@ impl Keyring {
     /// Makes `file` the backing file of this keyring. If the file already contains keys, the caller passes
     /// them in `stored_keys`, and they replace the current keys. Otherwise, the current keys are saved to the
     /// file.
-    fn store_in(&self, mut file: KeyringFile, stored_keys: Option<Keys>) -> Result<(), String> {
+    fn store_in(&self, mut file: KeyringFile, stored_keys: Option<Keys>) -> Result<(), Unusable> {
         let mut backing_file = lock(&self.state().file);
         if let Some(other_file) = &*backing_file
             && other_file.location() != file.location()
         {
-            return Err(format!(
+            return Err(Unusable::Because(format!(
                 "cannot be used because the keyring is already stored in {}; give each node its own \
                     keyring",
                 other_file.location()
-            ));
+            )));
         }
 
         if let Some(keys) = stored_keys {
             self.set(keys);
         } else {
-            file.save(&self.keys().clone()).map_err(|error| format!("cannot be written: {error}"))?;
+            file.save(&self.keys().clone()).map_err(Unusable::Write)?;
         }
 
         self.state().is_on_disk.store(file.may_block(), Release);

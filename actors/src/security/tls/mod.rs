@@ -101,24 +101,13 @@ const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[doc(alias = "TlsMode")]
 pub enum TlsUse {
-    /// The earlier name of [`Allowed`](Self::Allowed).
-    #[doc(hidden)]
-    Heard,
-    /// The earlier name of [`Preferred`](Self::Preferred).
-    #[doc(hidden)]
-    Spoken,
+    /// Accepts both TLS and plaintext streams, and dials without TLS.
+    Allowed,
+    /// Accepts both TLS and plaintext streams, and dials with TLS.
+    Preferred,
     /// Requires TLS on every stream.
     #[default]
     Required,
-}
-
-// These are constants, because applications may import the released variants or match on all of them.
-#[expect(non_upper_case_globals, reason = "the constants are used like variants")]
-impl TlsUse {
-    /// Accepts both TLS and plaintext streams, and dials without TLS.
-    pub const Allowed: Self = const { Self::Heard };
-    /// Accepts both TLS and plaintext streams, and dials with TLS.
-    pub const Preferred: Self = const { Self::Spoken };
 }
 
 /// The identity that this node expects in the certificate of a peer that it dials: either a fixed name or the

@@ -325,7 +325,7 @@ impl TestCluster {
         let fails_first_lookup = startup_fault == Some(StartupFault::Lookup);
         let rng_seed = self.0.seed.wrapping_mul(NODE_SEEDS_PER_TEST).wrapping_add(identity.number.into());
         let builder = Cluster::builder(&identity.name)
-            .bind(identity.addr)
+            .bind_addr(identity.addr)
             .plaintext()
             .network(clock.clone())
             .in_test_cluster()

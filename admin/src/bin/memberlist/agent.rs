@@ -5,8 +5,8 @@ use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use actix_memberlist::metrics::{Sample, Value};
-use actix_memberlist::{Cluster, Metrics, Replay};
+use actix_memberlist::metrics::{Metrics, Sample, Value};
+use actix_memberlist::{Cluster, Replay};
 use actix_memberlist_admin::internal::{Serving, listen_http, sockets};
 use actix_memberlist_admin::{Admin, LogLines};
 use futures_util::StreamExt;

@@ -8,8 +8,9 @@ use std::os::unix::net::SocketAddr;
 use std::path::Path;
 
 use actix_memberlist::config::address::Host;
-use actix_memberlist::internal::{keyring_error, start_errors};
-use actix_memberlist::{BindAddr, DEFAULT_PORT, FileStore, Store, without_secrets};
+use actix_memberlist::internal::{keyring_error, start_errors, without_secrets};
+use actix_memberlist::store::{FileStore, Store};
+use actix_memberlist::{BindAddr, DEFAULT_PORT};
 use actix_memberlist_admin::internal::sockets;
 use serde_json::json;
 

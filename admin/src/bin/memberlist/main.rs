@@ -151,7 +151,7 @@ fn print_completions(shell: clap_complete::Shell) -> Result<(), Failure> {
 /// wrong option or variable, so such a value is redacted.
 fn exit_without_secrets(error: &clap::Error) -> ! {
     let text = error.to_string();
-    let redacted = actix_memberlist::without_secrets(&text);
+    let redacted = actix_memberlist::internal::without_secrets(&text);
     if !error.use_stderr() || redacted == text {
         error.exit();
     }

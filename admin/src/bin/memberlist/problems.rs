@@ -8,9 +8,11 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
+use actix_memberlist::Config;
 use actix_memberlist::config::{ConfigError, Preset};
-use actix_memberlist::internal::read_text_file;
-use actix_memberlist::{Config, RestartPolicy, VersionRange, without_secrets};
+use actix_memberlist::internal::{read_text_file, without_secrets};
+use actix_memberlist::member_info::VersionRange;
+use actix_memberlist::supervisor::RestartPolicy;
 use serde::de::DeserializeOwned;
 use toml::Spanned;
 use toml::de::{DeArray, DeTable, DeValue, Deserializer, Error};

@@ -109,9 +109,11 @@ impl Reload {
         }
 
         let node = node.clone();
+        let seeds: Vec<_> = seeds.into_iter().map(String::from).collect();
         #[allow(clippy::disallowed_methods, reason = "this task belongs to the CLI, not to the node")]
         actix::spawn(async move {
-            match node.join_seeds(seeds).await {
+            let seeds: Vec<_> = seeds.iter().map(String::as_str).collect();
+            match node.join(&seeds).await {
                 Ok(joined) => tracing::info!("contacted the new seeds: {joined}"),
                 Err(error) => tracing::warn!("cannot join the new seeds: {error}"),
             }

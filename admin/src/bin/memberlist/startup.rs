@@ -52,27 +52,11 @@ pub(crate) fn with_flags(error: &impl ToString) -> String {
 pub(crate) fn node_failure(error: &StartError, addresses: &Addresses) -> Failure {
     let is_transient = match error {
         StartError::Config(error) => addresses.depends_on_network(error.field),
-        StartError::KeyringFile { why, .. } => is_keyring_error_transient(why),
+        StartError::KeyringFile { source, .. } => source.as_ref().is_some_and(is_transient),
         StartError::Bind(_, error) => is_transient(error),
         _ => true,
     };
     failure(is_transient, with_flags(error))
-}
-
-/// Classifies the text of [`StartError::KeyringFile`]. That released variant cannot gain a field for the I/O
-/// error, so the error number is read from the text.
-fn is_keyring_error_transient(why: &str) -> bool {
-    match os_error_number(why) {
-        Some(number) => is_transient(&io::Error::from_raw_os_error(number)),
-        None => why.starts_with("cannot be read: timed out"),
-    }
-}
-
-/// Extracts the number from a message such as `Permission denied (os error 13)`.
-fn os_error_number(message: &str) -> Option<i32> {
-    let (_, rest) = message.rsplit_once("(os error ")?;
-    let (number, _) = rest.split_once(')')?;
-    number.parse().ok()
 }
 
 #[cfg(test)]
@@ -111,9 +95,9 @@ mod tests {
             [Errno::EADDRNOTAVAIL, Errno::EIO, Errno::ENOSPC, Errno::EMFILE].map(|errno| (errno, true));
         let permanent = [Errno::EACCES, Errno::EROFS].map(|errno| (errno, false));
         for (errno, expected) in transient.into_iter().chain(permanent) {
-            let why = format!("cannot be written: {}", io::Error::from(errno));
+            let source = Some(errno.into());
             let bind = StartError::Bind("127.0.0.1:1".parse().unwrap(), errno.into());
-            for error in [bind, StartError::KeyringFile { file: String::new(), why }] {
+            for error in [bind, StartError::KeyringFile { file: String::new(), why: String::new(), source }] {
                 assert_eq!(is_restarted(error, "127.0.0.1", None), expected, "{errno}");
             }
         }

@@ -7,8 +7,9 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use actix_memberlist::Cluster;
 use actix_memberlist::internal::lock;
-use actix_memberlist::{Cluster, FileStore, Store};
+use actix_memberlist::store::{FileStore, Store};
 use serde::{Deserialize, Serialize};
 
 pub(crate) type Tags = BTreeMap<String, String>;

@@ -80,32 +80,11 @@ fn under_repeated_signals(repeated: Signal, application: impl AsyncFnOnce(Cluste
 }
 
 #[test]
-fn shutdown_on_signal_waits_for_requests_until_a_later_sigterm() {
-    under_repeated_signals(Signal::SIGTERM, async |node| {
-        let begin = Instant::now();
-        let report = node.shutdown_on_signal(HOUR, std::future::pending::<()>).await.unwrap();
-        assert!(report.requests_abandoned && begin.elapsed() >= DUPLICATE_WINDOW, "{:?}", begin.elapsed());
-    });
-}
-
-#[test]
 fn graceful_shutdown_drains_until_a_later_sigint() {
     under_repeated_signals(Signal::SIGINT, async |node| {
         let begin = Instant::now();
         let shutdown = GracefulShutdown::on_signal(&node).unwrap().deadline(HOUR).drain_delay(HOUR / 4);
         shutdown.run(shutdown.stop_serving().map(Ok)).await.unwrap();
         assert!(begin.elapsed() >= DUPLICATE_WINDOW, "{:?}", begin.elapsed());
-    });
-}
-
-#[test]
-fn shutdown_on_signal_does_not_leave_while_its_closure_blocks_the_thread() {
-    under_repeated_signals(Signal::SIGTERM, async |node| {
-        let stop_serving = async || {
-            std::thread::sleep(Duration::from_secs(1));
-            assert!(node.is_running());
-        };
-        let report = node.shutdown_on_signal(Duration::from_millis(200), stop_serving).await.unwrap();
-        assert!(!report.requests_abandoned);
     });
 }

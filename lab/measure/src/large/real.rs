@@ -50,7 +50,7 @@ impl Nodes {
         let builder =
             Cluster::builder(cast::name(i)).config(self.config.clone()).arbiter(self.arbiter.clone());
         let builder = if i == 0 { builder } else { builder.seeds(self.seed()) };
-        Ok(self.access.apply_credentials(builder).bind(addr).start().await?)
+        Ok(self.access.apply_credentials(builder).bind_addr(addr).start().await?)
     }
 }
 

@@ -8,7 +8,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant, SystemTime};
 
 use actix::prelude::*;
-use actix_memberlist::{Cluster, MemberState, Until, UserBytes};
+use actix_memberlist::delegate_hooks::UserBytes;
+use actix_memberlist::{Cluster, MemberState, Until};
 use bytes::Bytes;
 use cpu_time::ProcessTime;
 use serde::de::DeserializeOwned;

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use actix::prelude::*;
-use actix_memberlist::{Cluster, ClusterBuilder, Key, PeerMessage, SharedMap, Until, handler_fn};
+use actix_memberlist::{Cluster, ClusterBuilder, Key, MapOptions, PeerMessage, SharedMap, Until, handler_fn};
 use actix_memberlist_services::{Keyed, Services, Topic, TopicEvent};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt;
@@ -63,7 +63,7 @@ fn builder(name: &str, key: Option<Key>) -> ClusterBuilder {
 pub(super) async fn serve(options: &Options) -> Result<(), Error> {
     let node = builder("server", options.access.key.clone()).start().await?;
     let services = Services::start(&node).await?;
-    let _map = node.shared_map::<String, String>("values").await?;
+    let _map = node.shared_map_with::<String, String>("values", MapOptions::new()).await?;
     let _counters = services.keyed("counters", async |_| Ok(Counter(0))).handles::<Increment>().start()?;
 
     let subscriber = handler_fn(async |event: TopicEvent<Event>| {
@@ -98,7 +98,7 @@ impl Library {
         let services = Services::start(&node).await?;
         services.ready().await?;
         let (counters, events) = (services.keys("counters"), services.topic("events"));
-        let values = node.shared_map("values").await?;
+        let values = node.shared_map_with("values", MapOptions::new()).await?;
         Ok(Self { server, node, counters, events, values })
     }
 

@@ -17,8 +17,8 @@ use std::time::Instant;
 
 use actix::dev::MessageResponse;
 use actix::prelude::*;
-use actix_memberlist::internal::{lock, why_undecodable};
-use actix_memberlist::{PeerMessage, from_bytes, instrument_response};
+use actix_memberlist::internal::{instrument_response, lock, why_undecodable};
+use actix_memberlist::{PeerMessage, from_bytes};
 use futures_util::FutureExt;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;

@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix_memberlist::internal::{LibraryHandlers, now, panic_error};
+use actix_memberlist::internal::{LibraryHandlers, now, panic_error, spawn};
 use actix_memberlist::{Cluster, PeerMessage, Receiver, Stopped, Subscription, channel};
 
 use super::messages::{Backup, Claim, DatedBackup, DatedClaim};
@@ -51,7 +51,7 @@ impl StoreServer {
                 undated_claims: receiver(node, number, &mut handlers)?,
                 undated_backups: receiver(node, number, &mut handlers)?,
             };
-            node.spawn(serve(shared_store.clone(), name.clone(), inbox))?;
+            spawn(node, serve(shared_store.clone(), name.clone(), inbox))?;
             Ok(None)
         })?;
         Ok(Self { store: shared_store, profile, entry, _profile_entry: profile_entry, _handlers: handlers })

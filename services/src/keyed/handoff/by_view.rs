@@ -8,8 +8,9 @@
 
 use std::time::{Duration, Instant};
 
+use actix_memberlist::discover::JoinState;
 use actix_memberlist::internal::{is_barred_from_work, is_presumed_alone};
-use actix_memberlist::{Cluster, JoinState, View};
+use actix_memberlist::{Cluster, View};
 
 use super::slot::PreviousOwner;
 use super::slots::Slots;

@@ -8,6 +8,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use actix_memberlist::internal::with_view;
 use actix_memberlist::{Cluster, MemberState, NodeId, View, WeakCluster};
 
 use super::slot::STATE_RETENTION;
@@ -120,7 +121,7 @@ impl Partitions {
     pub(crate) fn has_returned(&self, node: &WeakCluster) -> bool {
         let Some(cut_off_incarnation) = self.cut_off_incarnation else { return false };
         let Some(node) = node.upgrade() else { return true };
-        node.with_view(|view| view.local().incarnation) != cut_off_incarnation
+        with_view(&node, |view| view.local().incarnation) != cut_off_incarnation
     }
 
     /// Returns whether a request comes from the other side of a partition. Such a request was held up in the
@@ -130,7 +131,7 @@ impl Partitions {
             return false;
         }
         let Some(node) = node.upgrade() else { return false };
-        node.with_view(|view| state_of(view, sender).is_some_and(MemberState::is_gone))
+        with_view(&node, |view| state_of(view, sender).is_some_and(MemberState::is_gone))
     }
 
     /// Returns whether this host must not serve yet, because it has returned from a partition and may not know

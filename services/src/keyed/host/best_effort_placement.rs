@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use actix_memberlist::Cluster;
-use actix_memberlist::internal::is_barred_from_work;
+use actix_memberlist::internal::{is_barred_from_work, with_view};
 use crossbeam_utils::atomic::AtomicCell;
 
 use super::{Host, PlacementSource};
@@ -26,7 +26,7 @@ impl Host {
         let permit = self.permit.clone();
         let Basis::View { was_out_of_touch, .. } = &permit.basis else { return };
         self.update_offer_after_join(node, now);
-        node.with_view(|view| self.partitions.follow(view, now));
+        with_view(node, |view| self.partitions.follow(view, now));
 
         let offers = self.effective_offers(now);
         let PlacementSource::View(by_view) = &mut self.source else { return };

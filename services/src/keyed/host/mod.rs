@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use actix::prelude::*;
-use actix_memberlist::internal::Eligibility;
+use actix_memberlist::internal::{Eligibility, spawn};
 use actix_memberlist::{Cluster, Stopped, Subscription};
 use crossbeam_utils::atomic::AtomicCell;
 use tokio::sync::watch;
@@ -273,7 +273,7 @@ impl Host {
             watchdog(presence, registry.clone(), settings.name.clone(), settings.hosting, timeout, write_off);
 
         let node = registry.node.upgrade().ok_or(Stopped)?;
-        node.spawn(task)?;
+        spawn(&node, task)?;
         Ok(())
     }
 

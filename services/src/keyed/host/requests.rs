@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
+use actix_memberlist::discover::JoinState;
 use actix_memberlist::internal::{Batch, LibraryHandlers};
-use actix_memberlist::{Cluster, JoinState, NodeId, PeerMessage, Request, Stopped, Subscription};
+use actix_memberlist::{Cluster, NodeId, PeerMessage, Request, Stopped, Subscription};
 use ecow::EcoString;
 use tracing::Span;
 

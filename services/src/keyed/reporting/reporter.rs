@@ -6,9 +6,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use actix_memberlist::internal::{LogLimiter, SortedMap, lock, stops_alone};
+use actix_memberlist::discover::JoinState;
+use actix_memberlist::internal::{LogCause, LogLimiter, SortedMap, keyed_metrics, lock, stops_alone};
 use actix_memberlist::metrics::KeyedMetrics;
-use actix_memberlist::{Cluster, JoinState, LogCause, WeakCluster};
+use actix_memberlist::{Cluster, WeakCluster};
 
 use super::loss::Loss;
 use super::stats::{KeyedStats, SharedStats};
@@ -54,7 +55,7 @@ impl Reporter {
             stats: KeyedStats::default(),
             was_ready: false,
             published: SharedStats::default(),
-            metrics: node.keyed_metrics(name),
+            metrics: keyed_metrics(node, name),
             cluster: node.downgrade(),
             node_name: node.view().local().name().into(),
             name: name.into(),

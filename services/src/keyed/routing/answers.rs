@@ -10,8 +10,9 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, Once};
 use std::task::{Context, Poll, Waker};
 
-use actix_memberlist::internal::lock;
-use actix_memberlist::{Cluster, FromPeer};
+use actix_memberlist::Cluster;
+use actix_memberlist::internal::{lock, serve_in_place};
+use actix_memberlist::peer_messages::FromPeer;
 
 use super::messages::{Answer, IS_NESTED, Outcome};
 use crate::registry::extension::Extension;
@@ -97,7 +98,7 @@ impl Answers {
             };
 
             // The error can be ignored, because a stopped node sends no requests.
-            if let Ok(serving) = node.serve_in_place(0, deliver) {
+            if let Ok(serving) = serve_in_place(node, 0, deliver) {
                 serving.detach();
             }
         });

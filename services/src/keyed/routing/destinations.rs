@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use actix_memberlist::internal::{Eligibility, peer_at, view_changes};
+use actix_memberlist::internal::{Eligibility, peer_at, view_changes, with_view};
 use actix_memberlist::{AskError, Cause, Cluster, NodeId, NotSent, Peer, SendError};
 use tokio::sync::watch;
 
@@ -130,7 +130,7 @@ pub(super) fn reachable_peer(node: &Cluster, host: &HostId) -> Result<Peer, NotH
 
     // A request sent to an unresponsive host would end with an unknown outcome. An unsent request can
     // wait for the next owner.
-    if node.with_view(|view| view.is_unreachable(peer.name())) {
+    if with_view(node, |view| view.is_unreachable(peer.name())) {
         return Err(NotHandled::Link(AskError::NotSent(NotSent::Never(Cause::Unreachable))));
     }
     Ok(peer)

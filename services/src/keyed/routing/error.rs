@@ -19,7 +19,7 @@ pub enum KeyedError {
     Unknown(AskError),
 }
 
-actix_memberlist::debug_as_display!(KeyedError);
+actix_memberlist::internal::debug_as_display!(KeyedError);
 
 impl KeyedError {
     /// Returns `true` if an actor may have handled the request, so that a retry is safe only if the operation
@@ -76,7 +76,7 @@ pub enum NotHandled {
     InvalidName(&'static str),
 }
 
-actix_memberlist::debug_as_display!(NotHandled);
+actix_memberlist::internal::debug_as_display!(NotHandled);
 
 #[cfg(test)]
 mod tests {

@@ -3,7 +3,8 @@
 
 use actix::Message;
 use actix_memberlist::internal::{Embedded, decode_value, encode_message};
-use actix_memberlist::{Json, Lane, PeerMessage, from_bytes, to_bytes};
+use actix_memberlist::peer_messages::Lane;
+use actix_memberlist::{Json, PeerMessage, from_bytes, to_bytes};
 use bytes::Bytes;
 use ecow::EcoString;
 use serde::de::DeserializeOwned;

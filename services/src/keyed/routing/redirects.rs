@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use actix_memberlist::internal::{
-    LogLimiter, ask_until, lock, report_refused, report_undecodable, report_unhandled,
+    LogCause, LogLimiter, ask_until, lock, report_refused, report_undecodable, report_unhandled,
 };
-use actix_memberlist::{AskError, Cause, Cluster, LogCause, NodeId, NotSent, Peer, PeerMessage, SendError};
+use actix_memberlist::{AskError, Cause, Cluster, NodeId, NotSent, Peer, PeerMessage, SendError};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::answers::{Answers, Ticket};

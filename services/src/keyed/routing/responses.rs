@@ -4,7 +4,9 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use actix_memberlist::internal::{CallResponder, begin_transfer, report_lost_response, unlogged};
+use actix_memberlist::internal::{
+    CallResponder, begin_transfer, report_lost_response, spawn, unlogged, with_view,
+};
 use actix_memberlist::{Cluster, NodeId, Peer, PeerMessage, SendError, WeakCluster};
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
@@ -73,7 +75,7 @@ pub(crate) fn send_answer(
     deadline: Instant,
 ) {
     let Some(node) = node.upgrade() else { return };
-    let is_local = node.with_view(|view| view.local().id == *caller);
+    let is_local = with_view(&node, |view| view.local().id == *caller);
     let peer = if is_local { Some(node.loopback()) } else { node.peer(caller) };
     let Some(peer) = peer else { return };
 
@@ -106,7 +108,7 @@ fn send_later(node: &Cluster, load: Arc<Load>, caller: Peer, answer: Answer, dea
 
     // A graceful leave waits for this guard.
     let transfer = begin_transfer(node);
-    let _ = node.spawn(async move {
+    let _ = spawn(node, async move {
         match timeout_at(deadline.into(), caller.send_wait(&answer)).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => report_lost_response(&caller, &error.to_string()),

@@ -1,6 +1,6 @@
 //! Tests of the priority numbers of claims, and of the record of ended claims.
 
-use actix_memberlist::{Accusation, Evidence};
+use actix_memberlist::member_info::{Accusation, Evidence};
 use memberlist_protocol::membership::MemberMap;
 
 use super::*;

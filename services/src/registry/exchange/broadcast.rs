@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use actix::prelude::*;
 use actix_memberlist::internal::{broadcast_now, now};
-use actix_memberlist::{FromPeer, NodeId, PeerMessage};
+use actix_memberlist::peer_messages::FromPeer;
+use actix_memberlist::{NodeId, PeerMessage};
 use serde::{Deserialize, Serialize};
 
 use super::Exchange;

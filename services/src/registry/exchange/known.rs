@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::prelude::*;
-use actix_memberlist::internal::{Backoff, after, unlogged};
-use actix_memberlist::{AskError, Cause, FromPeer, NodeId, NotSent, Peer, PeerMessage, Stopped};
+use actix_memberlist::internal::{Backoff, after, spawn, unlogged};
+use actix_memberlist::peer_messages::FromPeer;
+use actix_memberlist::{AskError, Cause, NodeId, NotSent, Peer, PeerMessage, Stopped};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
@@ -47,7 +48,7 @@ pub enum NotKnown {
     Stopped(#[from] Stopped),
 }
 
-actix_memberlist::debug_as_display!(NotKnown);
+actix_memberlist::internal::debug_as_display!(NotKnown);
 
 impl Registration {
     /// Waits until the registration has been replicated to all members.
@@ -120,7 +121,7 @@ fn request_confirmations(
         let member = peer.id().clone();
         let registry = registry.clone();
         let (sender, result) = oneshot::channel();
-        node.spawn(async move {
+        spawn(&node, async move {
             let is_confirmed = confirm_with_retries(&registry, &peer, version, deadline).await;
             let _ = sender.send(is_confirmed);
         })?;

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use actix::prelude::*;
 use actix_memberlist::internal::unlogged;
-use actix_memberlist::{AskError, Cause, FromPeer, NotSent, Peer, PeerMessage};
+use actix_memberlist::peer_messages::FromPeer;
+use actix_memberlist::{AskError, Cause, NotSent, Peer, PeerMessage};
 use serde::{Deserialize, Serialize};
 
 use super::Exchange;

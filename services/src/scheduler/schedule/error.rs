@@ -16,7 +16,7 @@ pub struct ScheduleError {
     problem: Problem,
 }
 
-actix_memberlist::debug_as_display!(ScheduleError);
+actix_memberlist::internal::debug_as_display!(ScheduleError);
 
 impl ScheduleError {
     pub(super) fn new(input: &str, problem: Problem) -> Self {

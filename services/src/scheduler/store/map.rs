@@ -19,7 +19,7 @@ use std::cmp::Reverse;
 use std::future::pending;
 use std::time::Duration;
 
-use actix_memberlist::internal::{LocalCopy, now};
+use actix_memberlist::internal::{LocalCopy, accepting_future_writes, now, refresh};
 use actix_memberlist::{
     Cluster, Json, MapOptions, MemberState, SendError, ShareError, SharedMap, View, WeakCluster,
 };
@@ -68,7 +68,7 @@ pub(in crate::scheduler) struct MapStore {
 impl MapStore {
     pub(in crate::scheduler) fn new(registry: &Registry, job: &str, options: MapOptions) -> Self {
         // Records merge by their content, so they must be visible even if the local clock is behind.
-        let options = options.accept_future_writes();
+        let options = accepting_future_writes(options);
         Self { node: registry.node.clone(), name: format!("{PREFIX}{job}"), options, map: RefCell::default() }
     }
 
@@ -91,7 +91,7 @@ impl MapStore {
         let map = self.open().await.map_err(|error| error.to_string())?;
         let deadline = now() + READ_TIMEOUT;
         loop {
-            let report = map.refresh(READ_ATTEMPT_TIMEOUT).await;
+            let report = refresh(&map, READ_ATTEMPT_TIMEOUT).await;
             let problem = match report.missing.first() {
                 Some((holder, reason)) => format!("{} could not be read: {reason}", holder.name()),
                 None if report.sync_state.is_synced() => return Ok(()),

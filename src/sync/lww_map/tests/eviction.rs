@@ -4,7 +4,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
 use crate::sync::lww_map::eviction::{Evicted, Policy, Rank};
-use crate::sync::lww_map::{Applied, LwwMap, Room, Write};
+use crate::sync::lww_map::{Applied, LwwMap, Write};
 
 const MINUTE: u64 = 60_000_000;
 const NOW: u64 = 1000 * MINUTE;
@@ -39,7 +39,7 @@ fn write(key: u16, is_protected: bool, written_minute: u64, expiry_minute: u16) 
 }
 
 fn apply(map: &mut LwwMap, write: Write) -> Applied {
-    map.apply(write, Room::Memory(usize::MAX)).unwrap()
+    map.apply(write, usize::MAX).unwrap()
 }
 
 fn map_of(writes: impl IntoIterator<Item = Write>) -> LwwMap {
@@ -115,7 +115,7 @@ fn evicted_write_stays_evicted_and_overrides_an_older_one() {
 fn writes_in_one_microsecond_are_evicted_one_by_one() {
     let mut map = map_of([]);
     for key in [2_u16, 4, 6] {
-        map.set(&key.to_be_bytes(), Some(&[1, 255, 255]), NOW, Room::Memory(usize::MAX)).unwrap();
+        map.set(&key.to_be_bytes(), Some(&[1, 255, 255]), NOW, usize::MAX).unwrap();
     }
     assert_eq!(evict_next(&mut map), [2]);
 }
@@ -124,7 +124,7 @@ fn writes_in_one_microsecond_are_evicted_one_by_one() {
 fn local_write_outlives_earlier_writes_of_a_clock_that_is_under_15_minutes_ahead() {
     for too_far_ahead in [1015, 1016] {
         let mut map = map_of([protected(2, 1014, 2000), protected(4, too_far_ahead, 2000)]);
-        map.set(&6_u16.to_be_bytes(), Some(&[1, 255, 255]), NOW, Room::Memory(usize::MAX)).unwrap();
+        map.set(&6_u16.to_be_bytes(), Some(&[1, 255, 255]), NOW, usize::MAX).unwrap();
         assert_eq!(Vec::from_iter((0..3).flat_map(|_| evict_next(&mut map))), [2, 6, 4]);
     }
 }

@@ -97,7 +97,7 @@ fn step(rng: &mut Xoshiro256PlusPlus, map: &mut LwwMap, model: &mut Model, now: 
             let len = [0, 30, CACHE_SUMS_FROM / 8][rng.random_range(0..3)];
             let value = rng.random_bool(0.7).then(|| vec![rng.random_range(0..2); len]);
             let write = Write::new(&key, value.as_deref(), time);
-            assert_eq!(map.apply(write.clone(), Room::Memory(usize::MAX)), Ok(model.apply(&write)));
+            assert_eq!(map.apply(write.clone(), usize::MAX), Ok(model.apply(&write)));
             assert_eq!(map.get(&key), model.since(0).into_iter().find(|write| write.key() == key));
         }
     }
@@ -172,7 +172,7 @@ fn copies_that_expire_at_different_times_converge_on_recent_writes() {
 
         let pull_since = |to: &mut LwwMap, from: &LwwMap| {
             for write in all_pages(from, since, &to.digest_since(since, usize::MAX), 100) {
-                assert_ne!(to.apply(write, Room::Size(usize::MAX)), Ok(Applied::Expired), "seed {seed}");
+                assert_ne!(to.apply(write, usize::MAX), Ok(Applied::Expired), "seed {seed}");
             }
         };
         pull_since(&mut early, &late);

@@ -97,15 +97,15 @@ fn memory_room_is_exact_and_removals_always_fit() {
             let value = rng.random_bool(0.7).then(|| vec![0; rng.random_range(0..100)]);
             let write = map.write(&key, value.as_deref(), now);
             let mut unlimited = map.clone();
-            let applied = unlimited.apply(write.clone(), Room::Memory(usize::MAX)).unwrap();
+            let applied = unlimited.apply(write.clone(), usize::MAX).unwrap();
             let growth = unlimited.memory().saturating_sub(map.memory());
             if growth > 0 {
                 assert_ne!(applied, Applied::Removed, "seed {seed}");
                 let before = (map.clone(), map.memory(), map.checksum());
-                assert_eq!(map.apply(write.clone(), Room::Memory(growth - 1)), Err(NoRoom(growth)));
+                assert_eq!(map.apply(write.clone(), growth - 1), Err(NoRoom(growth)));
                 assert_eq!((map.clone(), map.memory(), map.checksum()), before, "seed {seed}");
             }
-            assert_eq!(map.apply(write, Room::Memory(growth)), Ok(applied), "seed {seed}");
+            assert_eq!(map.apply(write, growth), Ok(applied), "seed {seed}");
         }
     }
 }

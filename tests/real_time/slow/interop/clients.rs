@@ -3,7 +3,8 @@
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::process::Command;
 
-use actix_memberlist::{Broadcast, Cluster, Config, MemberState, VersionRange, Wire};
+use actix_memberlist::member_info::VersionRange;
+use actix_memberlist::{Broadcast, Cluster, Config, MemberState, Wire};
 use memberlist_slow_tests::hashicorp_nodes::{TIMEOUT, host};
 use memberlist_tests::directory::Directory;
 use memberlist_tests::http::try_http;

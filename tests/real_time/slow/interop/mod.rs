@@ -9,9 +9,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use actix::{Actor, Context, Handler, MessageResult, System};
+use actix_memberlist::delegate_hooks::UserBytes;
+use actix_memberlist::member_info::VersionRange;
 use actix_memberlist::{
     Broadcast, Cluster, Config, Export, Key, Keyring, Member, MemberState, Merge, SendError, SharedState,
-    UserBytes, VersionRange, Wire,
+    Wire,
 };
 use bytes::Bytes;
 use memberlist_slow_tests::hashicorp_nodes::{GoNode, TIMEOUT, allowed, host};

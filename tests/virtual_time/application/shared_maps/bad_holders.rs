@@ -3,8 +3,9 @@
 use std::cell::Cell;
 
 use actix_memberlist::network::memory::Link;
+use actix_memberlist::shared_values::{MissingReason, SyncState};
 use actix_memberlist::store::MemoryStore;
-use actix_memberlist::{Cluster, Config, MapOptions, MissingReason, SyncState};
+use actix_memberlist::{Cluster, Config, MapOptions};
 use futures_util::future::join_all;
 use memberlist_tests::log::Log;
 use memberlist_tests::members::with_cluster;

@@ -18,12 +18,12 @@ fn defaults_of_a_node_that_started_alone_lose_against_earlier_writes_and_removal
         on_first.insert(1, 5).unwrap();
         on_first.remove(&2).unwrap();
         on_first.insert_default(3, 5).unwrap();
-        first.shared_cell::<u32>("cell").await.unwrap().set(5).unwrap();
+        first.shared_cell_with::<u32>("cell", MapOptions::new()).await.unwrap().set(5).unwrap();
         sleep(secs(60)).await;
 
         let lone = world.builder(1).start().await.unwrap();
         let on_lone = open_with(&lone, MapOptions::new()).await;
-        let cell = lone.shared_cell::<u32>("cell").await.unwrap();
+        let cell = lone.shared_cell_with::<u32>("cell", MapOptions::new()).await.unwrap();
         (1..=4).for_each(|key| on_lone.insert_default(key, 9).unwrap());
         cell.set_default(9).unwrap();
         assert_eq!((on_lone.len(), cell.get()), (4, Some(9)));

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
-use actix_memberlist::{Config, MapOptions, SendError, ShareError, Stopped, SyncState};
+use actix_memberlist::shared_values::SyncState;
+use actix_memberlist::{Config, MapOptions, SendError, ShareError, Stopped};
 use memberlist_tests::log::Log;
 use memberlist_tests::members::with_cluster;
 use memberlist_tests::{World, addr, ms, secs};
@@ -84,7 +85,7 @@ fn short_lived_keys_take_constant_memory() {
 #[test]
 fn full_map_warns_early_and_does_not_block_other_maps() {
     Log::of(async |log| {
-        let world = World::cluster(4, Config { max_shared_state: 1000, ..Config::lan() }, 1).await;
+        let world = World::cluster(4, Config::lan(), 1).await;
         let node = &world.nodes[0];
         let map = open_with(node, MapOptions::new().max_bytes(100_000)).await;
         let (mut keys, mut warned_at) = (0, None);
@@ -104,8 +105,7 @@ fn full_map_warns_early_and_does_not_block_other_maps() {
         assert_eq!((metrics.entries, metrics.budget), (u64::from(keys), 100_000));
         assert!((95_000..=100_000).contains(&metrics.bytes), "{metrics:?}");
 
-        node.shared_cell("pooled").await.unwrap().set(1).unwrap();
-        node.shared_cell_with("own", MapOptions::new()).await.unwrap().set(1).unwrap();
+        node.shared_cell_with("other", MapOptions::new()).await.unwrap().set(1).unwrap();
         map.clear().unwrap();
         assert!(map.is_empty());
     });
@@ -116,8 +116,8 @@ fn clear_removes_the_entries_of_all_holders_and_resets_a_counter_once() {
     with_cluster(5, Config::lan(), 3, async |world| {
         let (mut counters, mut sets) = (Vec::new(), Vec::new());
         for node in &world.nodes {
-            counters.push(node.shared_counter("hits").await.unwrap());
-            sets.push(node.shared_set::<usize>("seen").await.unwrap());
+            counters.push(node.shared_counter_with("hits", MapOptions::new()).await.unwrap());
+            sets.push(node.shared_set_with::<usize>("seen", MapOptions::new()).await.unwrap());
             counters.last().unwrap().add(100).unwrap();
             sets.last().unwrap().insert(sets.len()).unwrap();
         }
@@ -137,11 +137,11 @@ fn clear_removes_the_entries_of_all_holders_and_resets_a_counter_once() {
 }
 
 #[test]
-fn close_hands_off_the_copy_and_frees_its_name_and_budget() {
-    with_cluster(6, Config { max_shared_state: 1000, ..Config::lan() }, 2, async |world| {
+fn close_hands_off_the_copy_and_frees_its_name() {
+    with_cluster(6, Config::lan(), 2, async |world| {
         let [a, b] = [&world.nodes[0], &world.nodes[1]];
-        let kept = b.shared_map::<u32, u32>("map").await.unwrap();
-        let map = a.shared_map::<u32, u32>("map").await.unwrap();
+        let kept = b.shared_map_with::<u32, u32>("map", MapOptions::new()).await.unwrap();
+        let map = a.shared_map_with::<u32, u32>("map", MapOptions::new()).await.unwrap();
         let (clone, mut watcher, mut events) = (map.clone(), map.watch(), map.events());
         map.insert(1, 1).unwrap();
         assert_eq!(map.close(secs(1)).await.confirmed, [world.id(1)]);
@@ -156,10 +156,10 @@ fn close_hands_off_the_copy_and_frees_its_name_and_budget() {
         kept.insert(2, 2).unwrap();
         let report = kept.flush(secs(1)).await;
         assert!(report.is_complete() && report.confirmed.is_empty(), "{report:?}");
-        assert_eq!(a.shared_map::<u32, u32>("map").await.unwrap().len(), 2);
+        assert_eq!(a.shared_map_with::<u32, u32>("map", MapOptions::new()).await.unwrap().len(), 2);
 
         for minute in 0..300 {
-            let hits = a.shared_counter(&format!("hits/{minute}")).await.unwrap();
+            let hits = a.shared_counter_with(&format!("hits/{minute}"), MapOptions::new()).await.unwrap();
             hits.add(1).unwrap();
             assert!(hits.close(secs(1)).await.is_complete());
         }
@@ -169,10 +169,11 @@ fn close_hands_off_the_copy_and_frees_its_name_and_budget() {
 #[test]
 fn counter_that_restarts_have_filled_warns_and_can_be_replaced() {
     Log::of(async |log| {
-        let mut world = World::cluster(9, Config { max_shared_state: 260, ..Config::lan() }, 1).await;
-        let old = world.nodes[0].shared_counter("visits/1").await.unwrap();
+        let mut world = World::cluster(9, Config::lan(), 1).await;
+        let small = || MapOptions::new().max_bytes(1000);
+        let old = world.nodes[0].shared_counter_with("visits/1", small()).await.unwrap();
         for i in 1..=10 {
-            join(&mut world).await.shared_counter("visits/1").await.unwrap().add(1).unwrap();
+            join(&mut world).await.shared_counter_with("visits/1", small()).await.unwrap().add(1).unwrap();
             world.nodes[i].leave(secs(5)).await.unwrap();
             world.kill(i).await;
             assert_eq!(log.with("80 % of its budget").is_empty(), i < 8, "after {i} restarts");
@@ -180,7 +181,7 @@ fn counter_that_restarts_have_filled_warns_and_can_be_replaced() {
         assert!(matches!(old.add(1), Err(ShareError::Full { .. })));
         let total = old.get();
         old.close(secs(1)).await;
-        let new = world.nodes[0].shared_counter("visits/2").await.unwrap();
+        let new = world.nodes[0].shared_counter_with("visits/2", small()).await.unwrap();
         new.add(total + 1).unwrap();
         assert_eq!(new.get(), 11);
     });
@@ -197,9 +198,9 @@ fn invalid_or_conflicting_options_are_refused() {
         assert!(is_options(node.shared_set_with::<u8>("s", bad_file).await.unwrap_err()));
 
         node.shared_map_with::<u64, i64>("map", ttl(1)).await.unwrap();
-        node.shared_map::<u64, i64>("map").await.unwrap();
+        node.shared_map_with::<u64, i64>("map", ttl(1)).await.unwrap();
         assert!(is_options(node.shared_map_with::<u64, i64>("map", ttl(2)).await.unwrap_err()));
-        assert!(is_options(node.shared_counter("map").await.unwrap_err()));
+        assert!(is_options(node.shared_counter_with("map", MapOptions::new()).await.unwrap_err()));
     });
 }
 
@@ -216,9 +217,17 @@ fn keys_without_a_stable_encoding_are_refused_or_logged() {
         let error = node.shared_set_with::<HashMap<u8, u8>>("s", MapOptions::new()).await.unwrap_err();
         assert!(error.to_string().contains("use BTreeMap"), "{error}");
 
-        node.shared_set("ordered").await.unwrap().insert(BTreeSet::from([1, 2, 3_u32])).unwrap();
+        node.shared_set_with("ordered", MapOptions::new())
+            .await
+            .unwrap()
+            .insert(BTreeSet::from([1, 2, 3_u32]))
+            .unwrap();
         assert_eq!(log.with("equal keys have different encodings").len(), 0);
-        node.shared_set("alerts").await.unwrap().insert(Alert { labels: (0..20).collect() }).unwrap();
+        node.shared_set_with("alerts", MapOptions::new())
+            .await
+            .unwrap()
+            .insert(Alert { labels: (0..20).collect() })
+            .unwrap();
         assert_eq!(log.with("equal keys have different encodings").len(), 1);
     });
 }
@@ -229,7 +238,7 @@ fn too_deeply_nested_value_is_refused_with_the_reason() {
     struct List(Option<Box<Self>>);
 
     with_cluster(7, Config::lan(), 1, async |world| {
-        let cell = world.nodes[0].shared_cell::<List>("deep").await.unwrap();
+        let cell = world.nodes[0].shared_cell_with::<List>("deep", MapOptions::new()).await.unwrap();
         for depth in 0..200 {
             cell.clear().unwrap();
             match cell.set((0..depth).fold(List(None), |list, _| List(Some(Box::new(list))))) {
@@ -252,7 +261,7 @@ fn counter_keeps_the_additions_of_nodes_with_one_rng_seed() {
         let mut counters = Vec::new();
         for i in 1..=3 {
             world.add(world.builder(i).rng_seed(42).seeds(addr(0))).await;
-            counters.push(world.nodes[i].shared_counter("n").await.unwrap());
+            counters.push(world.nodes[i].shared_counter_with("n", MapOptions::new()).await.unwrap());
         }
         counters.iter().for_each(|counter| counter.add(10).unwrap());
         soon(&world, REPLICATION_TIMEOUT, || counters.iter().all(|counter| counter.get() == 30)).await;

@@ -5,8 +5,9 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use actix_memberlist::shared_values::{MissingReason, SyncState};
 use actix_memberlist::store::MemoryStore;
-use actix_memberlist::{Cluster, Config, MapOptions, MissingReason, PeerMessage, SyncState, handler_fn};
+use actix_memberlist::{Cluster, Config, MapOptions, PeerMessage, handler_fn};
 use memberlist_protocol::sync::lww_map::{Digest, LwwMap, Page};
 use memberlist_tests::log::Log;
 use memberlist_tests::members::with_cluster;
@@ -102,7 +103,7 @@ fn deferred_write_survives_a_restart_with_the_corrected_clock() {
         assert!(maps[0].is_empty());
         node.shutdown().await;
 
-        let restarted = world.builder(2).seed(2).seeds(seed(0)).start().await.unwrap();
+        let restarted = world.builder(2).rng_seed(2).seeds(seed(0)).start().await.unwrap();
         let writer = open_with(&restarted, in_file).await;
         writer.insert(2, 2).unwrap();
         let report = writer.flush(secs(5)).await;

@@ -2,7 +2,8 @@
 
 use actix_memberlist::network::faulty::Everyone;
 use actix_memberlist::network::memory::Link;
-use actix_memberlist::{Config, MapEvent, MapOptions, MissingReason};
+use actix_memberlist::shared_values::MissingReason;
+use actix_memberlist::{Config, MapEvent, MapOptions};
 use futures_util::FutureExt;
 use memberlist_tests::log::Log;
 use memberlist_tests::members::with_cluster;
@@ -103,7 +104,9 @@ fn holder_without_tcp_does_not_delay_the_others() {
                 world.all_see(4, secs(10)).await;
             }
             for node in &world.nodes {
-                maps.push(node.shared_map::<u32, (u32, String)>("map").await.unwrap());
+                maps.push(
+                    node.shared_map_with::<u32, (u32, String)>("map", MapOptions::new()).await.unwrap(),
+                );
             }
             sleep(secs(40)).await;
             world.nodes[2].faults().pause(&Everyone).unwrap();

@@ -1,6 +1,7 @@
 //! Discovering the holders of a map, reporting its sync state on opening, and handing it off.
 
-use actix_memberlist::{Cluster, Config, Json, MapOptions, ShareError, SyncState};
+use actix_memberlist::shared_values::SyncState;
+use actix_memberlist::{Cluster, Config, Json, MapOptions, ShareError};
 use memberlist_tests::log::Log;
 use memberlist_tests::members::with_cluster;
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
@@ -90,7 +91,7 @@ fn copy_is_unsynced_until_the_node_has_joined_and_every_member_has_answered() {
         assert_eq!((map.sync_state(), map.get(&1)), (SyncState::Synced, Some(1)));
 
         world.nodes[0].faults().pause(&actix_memberlist::network::faulty::Everyone).unwrap();
-        let new = node.shared_cell::<u8>("new").await.unwrap();
+        let new = node.shared_cell_with::<u8>("new", MapOptions::new()).await.unwrap();
         assert_eq!(new.sync_state(), SyncState::Unsynced, "the unresponsive member may hold the value");
         world.network.unplug(addr(0));
         world.kill(0).await;
@@ -163,12 +164,12 @@ fn last_holder_waits_for_a_late_successor_and_reports_unopened_maps() {
     with_cluster(5, Config::lan(), 2, async |world| {
         let [old, new] = [&world.nodes[0], &world.nodes[1]];
         for name in ["late", "never"] {
-            old.shared_counter(name).await.unwrap().add(100).unwrap();
+            old.shared_counter_with(name, MapOptions::new()).await.unwrap().add(100).unwrap();
         }
-        old.shared_counter("empty").await.unwrap();
+        old.shared_counter_with("empty", MapOptions::new()).await.unwrap();
         let open_late = async {
             sleep(secs(3)).await;
-            new.shared_counter("late").await.unwrap()
+            new.shared_counter_with("late", MapOptions::new()).await.unwrap()
         };
         let (report, late) = tokio::join!(old.leave(secs(10)), open_late);
         let report = report.unwrap();
@@ -192,18 +193,19 @@ fn holders_that_leave_together_do_not_confirm_each_other() {
 #[test]
 fn successor_with_lower_limits_confirms_only_the_entries_that_fit() {
     let lan = Config::lan;
-    for (config, value_len, has_all) in [
-        (Config { max_message_size: 128 << 10, ..lan() }, 200, true),
-        (Config { max_message_size: 128 << 10, ..lan() }, 200_000, false),
-        (Config { max_shared_state: 256 << 10, ..lan() }, 200, false),
+    for (config, max_bytes, value_len, has_all) in [
+        (Config { max_message_size: 128 << 10, ..lan() }, 8 << 20, 200, true),
+        (Config { max_message_size: 128 << 10, ..lan() }, 8 << 20, 200_000, false),
+        (lan(), 640 << 10, 200, false),
     ] {
         Log::of(async |log| {
             let mut world = World::cluster(7, lan(), 1).await;
-            let old = world.nodes[0].shared_map::<u32, String>("map").await.unwrap();
+            let old = world.nodes[0].shared_map_with::<u32, String>("map", MapOptions::new()).await.unwrap();
             (0..5000)
                 .for_each(|key| old.insert(key, "x".repeat(if key == 9 { value_len } else { 200 })).unwrap());
             world.add(world.builder(1).config(config).seeds(seed(0))).await;
-            let new = world.nodes[1].shared_map::<u32, String>("map").await.unwrap();
+            let options = MapOptions::new().max_bytes(max_bytes);
+            let new = world.nodes[1].shared_map_with::<u32, String>("map", options).await.unwrap();
             assert!(new.len() > 2000);
             assert_eq!((new.len() == 5000, new.sync_state().is_synced()), (has_all, has_all));
             assert_eq!(log.with("were refused").is_empty(), has_all);

@@ -3,8 +3,9 @@
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
+use actix_memberlist::shared_values::SyncState;
 use actix_memberlist::store::MemoryStore;
-use actix_memberlist::{Cluster, Config, MapOptions, ShareError, SharedMap, SyncState};
+use actix_memberlist::{Cluster, Config, MapOptions, ShareError, SharedMap};
 use memberlist_tests::loopback::{local, started};
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use tokio::time::sleep;

@@ -3,8 +3,9 @@
 use std::error::Error;
 use std::time::SystemTime;
 
+use actix_memberlist::discover::JoinError;
 use actix_memberlist::tls::{TlsError, Unusable};
-use actix_memberlist::{Config, JoinError, Tls};
+use actix_memberlist::{Config, Tls};
 use data_encoding::BASE64;
 use memberlist_tests::certificates::{Authority, Certified, NAME};
 use memberlist_tests::directory::Directory;

@@ -1,9 +1,10 @@
 //! Encryption, labels and compression in a cluster: which nodes can join, and how both sides report a
 //! refusal.
 
-use actix_memberlist::{
-    Cluster, ClusterBuilder, Config, EncryptionMode, JoinError, Key, Keyring, Refusal, UserBytes,
-};
+use actix_memberlist::cluster_keys::EncryptionMode;
+use actix_memberlist::delegate_hooks::UserBytes;
+use actix_memberlist::discover::{JoinError, Refusal};
+use actix_memberlist::{Cluster, ClusterBuilder, Config, Key, Keyring};
 use bytes::Bytes;
 use memberlist_tests::log::Log;
 use memberlist_tests::recorder::record;
@@ -11,7 +12,7 @@ use memberlist_tests::{World, addr, paused, secs, seed};
 
 use super::sealed_cluster::{agree, key, sealed, unsealed, with_key};
 
-fn refused(joined: Result<actix_memberlist::Joined, JoinError>) -> Refusal {
+fn refused(joined: Result<actix_memberlist::discover::Joined, JoinError>) -> Refusal {
     match joined {
         Err(JoinError::Refused(refusal)) => refusal,
         other => panic!("{other:?}"),

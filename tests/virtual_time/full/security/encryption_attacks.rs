@@ -5,8 +5,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use actix_memberlist::cluster_keys::EncryptionMode;
+use actix_memberlist::member_info::Evidence;
 use actix_memberlist::network::{Connection, Endpoint, Network};
-use actix_memberlist::{Cluster, Config, EncryptionMode, Evidence, MemberState, NodeId};
+use actix_memberlist::{Cluster, Config, MemberState, NodeId};
 use allocation_counter::measure;
 use memberlist_protocol::wire::compression::{BLOCK, MAX_RATIO};
 use memberlist_protocol::wire::encryption::{KeyShare, MAX_RECORD, StreamEncryption, StreamEnd, TAG};

@@ -5,10 +5,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use actix::Message;
+use actix_memberlist::cluster_keys::EncryptionMode;
+use actix_memberlist::internal::max_ordered;
 use actix_memberlist::network::memory::Link;
-use actix_memberlist::{
-    AskError, Cluster, Config, EncryptionMode, NotSent, Peer, PeerMessage, Upload, concurrent_handler_fn,
-};
+use actix_memberlist::peer_messages::Upload;
+use actix_memberlist::{AskError, Cluster, Config, NotSent, Peer, PeerMessage, concurrent_handler_fn};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
@@ -88,7 +89,7 @@ async fn endless_upload(peer: &Peer, from: usize) -> Result<(), AskError> {
 /// Sends every kind of message from one node to another indefinitely, regardless of errors.
 async fn send_everything(world: &World, from: usize, to: usize, arrivals: &Arrivals) {
     let peer = world.peer(from, to);
-    let large = Note { padding: "x".repeat(peer.max_ordered()), ..note(from, Kind::Large) };
+    let large = Note { padding: "x".repeat(max_ordered(&peer)), ..note(from, Kind::Large) };
     let messages = async {
         loop {
             let _ = peer.cast(&note(from, Kind::Cast));

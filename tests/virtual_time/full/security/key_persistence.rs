@@ -3,11 +3,11 @@
 use std::time::Duration;
 use std::{fs, io};
 
+use actix_memberlist::cluster_keys::Rollout;
+use actix_memberlist::discover::{JoinError, Refusal};
+use actix_memberlist::member_info::UpdateError;
 use actix_memberlist::store::MemoryStore;
-use actix_memberlist::{
-    Cluster, ClusterBuilder, Config, JoinError, KeyError, MemberState, Refusal, Rollout, StartError, Until,
-    UpdateError,
-};
+use actix_memberlist::{Cluster, ClusterBuilder, Config, KeyError, MemberState, StartError, Until};
 use memberlist_protocol::keyring::Keys;
 use memberlist_tests::directory::Directory;
 use memberlist_tests::log::Log;

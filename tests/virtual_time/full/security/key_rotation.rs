@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use actix_memberlist::{Cluster, EncryptionMode};
+use actix_memberlist::Cluster;
+use actix_memberlist::cluster_keys::EncryptionMode;
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
 
 use super::sealed_cluster::{agree, key, keys, rotate, sealed, unsealed, with_key};

@@ -11,9 +11,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use actix::{Addr, Recipient};
+use actix_memberlist::cluster_keys::{EncryptionMode, Rollout};
+use actix_memberlist::delegate_hooks::UserBytes;
+use actix_memberlist::member_info::Evidence;
 use actix_memberlist::{
-    Broadcast, Cluster, ClusterBuilder, Config, EncryptionMode, Evidence, MemberEvent, MemberState, Replay,
-    Rollout, Sent, Until, UserBytes,
+    Broadcast, Cluster, ClusterBuilder, Config, MemberEvent, MemberState, Replay, Sent, Until,
 };
 use bytes::Bytes;
 use futures_util::future::join_all;

@@ -6,8 +6,10 @@ use std::ops::Range;
 use std::time::{Duration, Instant as StdInstant};
 
 use actix::Actor;
+use actix_memberlist::discover::Refusal;
+use actix_memberlist::member_info::Evidence;
 use actix_memberlist::network::memory::Link;
-use actix_memberlist::{Cluster, Config, Evidence, MemberState, NodeId, PeerMessage, Refusal};
+use actix_memberlist::{Cluster, Config, MemberState, NodeId, PeerMessage};
 use allocation_counter::measure;
 use memberlist_protocol::link::{Carrier, Hello, Lane, Limits, SentRange};
 use memberlist_protocol::membership::Member;

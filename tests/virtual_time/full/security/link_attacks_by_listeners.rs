@@ -1,7 +1,8 @@
 //! Attacks by a member that accepts a link: invalid acknowledgements and responses complete no message, and
 //! close the connection.
 
-use actix_memberlist::{AskError, Cause, NotSent, Refusal, SendError};
+use actix_memberlist::discover::Refusal;
+use actix_memberlist::{AskError, Cause, NotSent, SendError};
 use bytes::Bytes;
 use memberlist_protocol::link::Lane;
 use memberlist_protocol::wire::link::{AnswerKind, Frame};

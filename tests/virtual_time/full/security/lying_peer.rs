@@ -12,11 +12,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant as StdInstant};
 
 use actix::{Actor, Context, Handler, Message, MessageResult, ResponseFuture};
+use actix_memberlist::cluster_keys::EncryptionMode;
+use actix_memberlist::discover::Refusal;
 use actix_memberlist::network::{Connection, Endpoint, Network};
-use actix_memberlist::{
-    Cluster, Config, EncryptionMode, FromPeer, LinkEvent, MemberState, NodeId, Peer, PeerMessage, Refusal,
-    Upload,
-};
+use actix_memberlist::peer_messages::{FromPeer, LinkEvent, Upload};
+use actix_memberlist::{Cluster, Config, MemberState, NodeId, Peer, PeerMessage};
 use allocation_counter::measure;
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -176,7 +176,7 @@ impl Handler<LinkEvent> for TestHandler {
 /// A stream between the malicious member and the node, optionally encrypted.
 pub(super) struct Line {
     pub(super) stream: Box<dyn Connection>,
-    pub(super) seals: Option<memberlist_protocol::wire::encryption::StreamSeals>,
+    pub(super) seals: Option<memberlist_protocol::wire::encryption::StreamEncryption>,
     /// Plaintext that has been received, but not read yet.
     pub(super) opened: Vec<u8>,
 }

@@ -428,7 +428,7 @@ mod real_time {
     fn declared_stream_length_allocates_no_memory() {
         let system = System::new();
         let node = system.block_on(async {
-            let node = Cluster::builder("alone").config(Config::local()).bind("127.0.0.1:0".parse().unwrap());
+            let node = Cluster::builder("alone").config(Config::local()).bind_addr("127.0.0.1:0");
             node.arbiter(Arbiter::current()).without_watchdog().start().await.unwrap()
         });
         let max = Config::local().max_state_size;

@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
 
+use actix_memberlist::cluster_keys::EncryptionMode;
+use actix_memberlist::delegate_hooks::UserBytes;
+use actix_memberlist::discover::JoinError;
 use actix_memberlist::network::memory::{Tap, TappedDatagram, TappedStream};
 use actix_memberlist::network::{Endpoint, Network};
-use actix_memberlist::{
-    Broadcast, Cluster, ClusterBuilder, Config, EncryptionMode, JoinError, Key, MemberEvent, MemberState,
-    Replay, UserBytes,
-};
+use actix_memberlist::{Broadcast, Cluster, ClusterBuilder, Config, Key, MemberEvent, MemberState, Replay};
 use bytes::Bytes;
 use memberlist_tests::campaign::seeds;
 use memberlist_tests::recorder::record;

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use actix_memberlist::{Cluster, ClusterBuilder, Config, Key, MemberState, Rollout};
+use actix_memberlist::cluster_keys::Rollout;
+use actix_memberlist::{Cluster, ClusterBuilder, Config, Key, MemberState};
 use memberlist_tests::{World, secs};
 
 pub(super) fn key(n: u8) -> Key {

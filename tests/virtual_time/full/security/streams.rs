@@ -68,7 +68,7 @@ fn made_up_member(index: usize, now: std::time::Instant) -> Remembered {
 }
 
 pub(super) async fn start(world: &World, name: &str, bind: &str, label: &str, config: Config) -> Cluster {
-    let builder = world.renamed(0, name).config(config).bind(at(bind)).label(label);
+    let builder = world.renamed(0, name).config(config).bind_addr(at(bind)).label(label);
     let seed = name.bytes().map(u64::from).sum();
     builder.rng_seed(seed).start().await.expect("the node should start")
 }

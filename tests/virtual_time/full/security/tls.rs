@@ -4,9 +4,10 @@
 use std::io;
 use std::time::Duration;
 
+use actix_memberlist::discover::JoinError;
 use actix_memberlist::network::memory::{Link, MemoryNetwork, Tap};
 use actix_memberlist::tls::{TlsError, TlsUse};
-use actix_memberlist::{Cluster, ClusterBuilder, Config, JoinError, MemberState, StartError, Tls};
+use actix_memberlist::{Cluster, ClusterBuilder, Config, MemberState, StartError, Tls};
 use bytes::Bytes;
 use futures_util::Stream;
 use memberlist_tests::certificates::{Authority, Certified, NAME};
@@ -390,7 +391,8 @@ fn tls_without_a_key_fails_to_start_off_loopback() {
         let authority = Authority::new();
         let network = MemoryNetwork::new(1);
         let builder = || {
-            let builder = Cluster::builder("a").bind(addr(0)).network(network.clone()).tls(authority.tls());
+            let builder =
+                Cluster::builder("a").bind_addr(addr(0)).network(network.clone()).tls(authority.tls());
             builder.arbiter(actix::Arbiter::current()).without_watchdog()
         };
         let Err(StartError::Config(error)) = builder().start().await else {

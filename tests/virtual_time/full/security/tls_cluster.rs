@@ -5,7 +5,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use actix::{Actor, Context, Handler, Message, ResponseFuture};
-use actix_memberlist::{Cluster, Config, Peer, PeerMessage, Tls, Upload};
+use actix_memberlist::peer_messages::Upload;
+use actix_memberlist::{Cluster, Config, Peer, PeerMessage, Tls};
 use futures_util::StreamExt;
 use memberlist_tests::certificates::Authority;
 use memberlist_tests::{World, secs};

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
+use actix_memberlist::Config;
+use actix_memberlist::discover::JoinError;
 use actix_memberlist::network::memory::Tap;
 use actix_memberlist::network::{Connection, Endpoint, Network};
 use actix_memberlist::tls::TlsUse;
 use actix_memberlist::tls::rustls::ClientConfig;
 use actix_memberlist::tls::rustls::pki_types::ServerName;
-use actix_memberlist::{Config, JoinError};
 use memberlist_tests::certificates::{Authority, NAME};
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use rand::rngs::Xoshiro256PlusPlus;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use actix_memberlist::SyncState;
+use actix_memberlist::shared_values::SyncState;
 use actix_memberlist::testing::{FailedDeploy, ReleaseFault};
 use memberlist_tests::{cluster_test, ms, secs};
 use tokio::time::{Instant, sleep};

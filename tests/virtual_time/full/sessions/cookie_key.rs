@@ -1,7 +1,8 @@
 //! All replicas agree on the key that encrypts the cookie. The tests with two seeds leave out `tower-sessions`, which
 //! does not use that key.
 
-use actix_memberlist::{Config, Key, SyncState};
+use actix_memberlist::shared_values::SyncState;
+use actix_memberlist::{Config, Key};
 use actix_web::cookie::{Cookie, CookieJar};
 use memberlist_tests::log::Log;
 use memberlist_tests::{World, addr, cluster_test, paused, secs, seed};

@@ -1,6 +1,7 @@
 //! The errors of each `SessionStore` on a replica that is unsynced, has left, or gets no confirmation.
 
-use actix_memberlist::{Config, MissingReason, SyncState};
+use actix_memberlist::Config;
+use actix_memberlist::shared_values::{MissingReason, SyncState};
 use memberlist_tests::{World, addr, cluster_test, paused, secs, seed};
 use tokio::time::{Instant, sleep};
 

@@ -1,6 +1,6 @@
 //! Sessions are evicted when their budget is full.
 
-use actix_memberlist::SyncState;
+use actix_memberlist::shared_values::SyncState;
 use memberlist_tests::campaign::seeds;
 use memberlist_tests::log::Log;
 use memberlist_tests::{cluster_test, ms, secs};

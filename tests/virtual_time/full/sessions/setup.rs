@@ -1,7 +1,7 @@
 //! The store's readiness option, and its complete layer for axum.
 
 use ::tower::ServiceExt;
-use actix_memberlist::Readiness;
+use actix_memberlist::{MapOptions, Readiness};
 use actix_memberlist_services::session::tower_sessions_0_15::CompleteSessionLayer;
 use axum::Router;
 use axum::body::Body;
@@ -113,7 +113,7 @@ async fn store_delays_readiness_until_it_is_synced_only_with_the_option(cluster:
 #[cluster_test]
 async fn store_that_fails_to_open_leaves_no_check(cluster: TestCluster) {
     cluster.start(2, async |_| ()).await;
-    cluster.node(0).shared_cell::<u8>("actix-session").await.unwrap().set(1).unwrap();
+    cluster.node(0).shared_cell_with::<u8>("actix-session", MapOptions::new()).await.unwrap().set(1).unwrap();
 
     let node = cluster.node(1);
     ClusterSessionStore::open_with(&node, SessionOptions::new().with_readiness_check()).await.unwrap_err();

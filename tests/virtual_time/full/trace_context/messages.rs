@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use actix::prelude::*;
+use actix_memberlist::internal::{LibraryHandlers, at_handler};
 use actix_memberlist::{
     IncomingTrace, Request, Select, TracedAddr, Until, concurrent_handler_fn, handler_fn,
 };
@@ -200,9 +201,13 @@ fn requests_and_channels_expose_the_span() {
         let [a, b] = start_nodes(&cluster).await;
         let (recipient, mut receiver) = actix_memberlist::channel::<Note>();
         let _channel = b.serve(recipient).unwrap();
-        let _requests = b.serve_requests_at::<Note>(1, Worker.start().recipient()).unwrap();
+        let _requests = LibraryHandlers(&b).serve_requests_at::<Note>(1, Worker.start().recipient()).unwrap();
         for number in [0, 1] {
-            caller().in_scope(|| peer(&a, &b).at(number).send(&Note::default())).unwrap().await.unwrap();
+            caller()
+                .in_scope(|| at_handler(&peer(&a, &b), number).send(&Note::default()))
+                .unwrap()
+                .await
+                .unwrap();
         }
         receiver.recv().await.unwrap().1.span().in_scope(work);
         cluster.run_for(SETTLE_TIME).await;
@@ -369,7 +374,7 @@ mod real_time {
         System::new().block_on(async {
             let builder = |name: &str| {
                 let hook = WithSubscriber(traces.dispatch.clone());
-                Cluster::builder(name).bind(([127, 0, 0, 1], 0).into()).plaintext().trace_hook(hook)
+                Cluster::builder(name).bind_addr("127.0.0.1:0").plaintext().trace_hook(hook)
             };
             let b = builder("b").serve(TracedAddr::start(Worker).recipient::<Probe>()).start().await.unwrap();
             let a = builder("a").seeds(b.view().local().addr).start().await.unwrap();

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use actix_memberlist::{Config, Lane};
+use actix_memberlist::Config;
+use actix_memberlist::peer_messages::Lane;
 use memberlist_tests::campaign::Findings;
 use memberlist_tests::ms;
 

@@ -1,10 +1,11 @@
 //! `#[peer_message(json)]` on each path that a message can take between two releases.
 
 use actix::{Actor, Context, Handler, Message, MessageResponse};
+use actix_memberlist::peer_messages::{FromPeer, Upload};
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist::{
-    Cluster, Config, FromPeer, Json, MessageType, PeerMessage, Request, Select, Upload, channel, from_bytes,
-    handler_fn, to_bytes,
+    Cluster, Config, Json, MessageType, PeerMessage, Request, Select, channel, from_bytes, handler_fn,
+    to_bytes,
 };
 use actix_memberlist_services::{Keyed, Services, TopicEvent};
 use futures_util::{StreamExt, stream};

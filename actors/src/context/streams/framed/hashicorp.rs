@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use memberlist_protocol::wire::WireError;
-use memberlist_protocol::wire::hashicorp::body::kind;
 use memberlist_protocol::wire::hashicorp::framing::put_label;
+use memberlist_protocol::wire::hashicorp::messages::kind;
 use memberlist_protocol::wire::hashicorp::stream::{Arrived, Extent};
 use memberlist_protocol::wire::packet::header::LABEL;
 use memberlist_protocol::wire::stream::StreamKind;

@@ -1,6 +1,6 @@
 //! The `raft` command, which shows and changes the voters of a group.
 
-use actix_memberlist_raft::MissingVoters;
+use actix_memberlist_raft::internal::MissingVoters;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 

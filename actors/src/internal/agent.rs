@@ -1,15 +1,19 @@
-//! Hooks for the agent, which is the standalone node that the CLI builds from a settings file.
+//! Builds the agent, which is the standalone node of the CLI, from a settings file and from variables.
 
 use memberlist_protocol::config::ConfigError;
 use memberlist_protocol::keyring::Keys;
 
 use crate::assembly::builder::ClusterBuilder;
 
+pub use crate::assembly::environment::mistakes::{is_unknown_variable, stray_character};
+pub use crate::assembly::environment::written_keys::WrittenKeys;
+pub use crate::assembly::environment::{builder_from_variables, parse_dead_retention};
+pub use crate::runtime::text_file::{decode_text, read_text_file};
+
 /// Marks a configured builder as that of `memberlist agent`.
 pub fn for_agent(mut builder: ClusterBuilder) -> ClusterBuilder {
     builder.plan.is_agent = true;
-    // The agent needs no drain file. It saves the tag `drain` with its other tags, where released versions read and
-    // change that tag too.
+    // The agent needs no drain file, because it saves the tag `drain` with its other tags.
     builder.plan.drain_store = None;
     builder
 }

@@ -1,10 +1,11 @@
-//! The progress of a node's join, for the crate `services` and for the CLI's `doctor` command.
+//! The progress of a node's join.
 //!
 //! A *probe* is a check of the node's readiness.
 
 use crate::cluster::Cluster;
-use crate::joining::decision::Decision;
-use crate::joining::health::JoinHealth;
+
+pub use crate::joining::decision::{Basis, Decision};
+pub use crate::joining::health::{DNS_ADVICE, JoinHealth, OddSide, START_PERIOD};
 
 /// Returns whether the node has found its cluster. A node that is barred from work counts as searching.
 pub fn join_decision(cluster: &Cluster) -> Decision {
