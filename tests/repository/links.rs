@@ -28,9 +28,6 @@ const REPOSITORY: [&str; 2] = [
     concat!(env!("CARGO_PKG_REPOSITORY"), "/tree/main/"),
 ];
 
-/// Released programs print this path, so the page points to the settings.
-const FORWARDING_PAGE: &str = "configuration.md";
-
 struct Link {
     target: String,
     title: String,
@@ -168,7 +165,7 @@ fn index_links_to_every_page() {
     for page in manual() {
         let name = page.trim_start_matches("docs/");
         let is_listed = index.iter().any(|link| link.target.starts_with(name));
-        assert!(is_listed || name == "README.md" || name == FORWARDING_PAGE, "{page}");
+        assert!(is_listed || name == "README.md", "{page}");
     }
 }
 
