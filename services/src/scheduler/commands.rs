@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use actix_memberlist::internal::{has_version_5, now};
+use actix_memberlist::internal::now;
 use actix_memberlist::{AskError, Cluster, Json, NodeId, NotSent, Stopped};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -30,10 +30,8 @@ pub enum JobCommandError {
     /// No reachable replica schedules a job with this name.
     #[error("no replica schedules a job named {0:?}")]
     Unknown(String),
-    /// The named replica schedules the job with a version that has no pauses and no manual runs.
-    #[error(
-        "{0} schedules this job with version 0.1.3 or older, which ignores this command; upgrade or stop that replica"
-    )]
+    /// Never returned, because every member supports the commands.
+    #[error("{0} does not support this command")]
     OldReplica(String),
     /// Another run was in progress for the whole time that the manual run could wait.
     #[error("the job is still running after {RETRY_TIMEOUT:?}; try again when that run has ended")]
@@ -128,23 +126,10 @@ impl Services {
         let mut uncertain_error = None;
         loop {
             let node = self.registry.node.upgrade().filter(Cluster::is_running).ok_or(Stopped)?;
-            let replicas = self.replicas_of(job);
-            let old_replica = replicas.find_old_replica(&node);
-            // An old replica would ignore the pause once it takes over the job. Other commands fail only if no
-            // other replica owns the job.
-            if matches!(command, Command::Pause(_))
-                && let Some(name) = old_replica
-            {
-                return Err(JobCommandError::OldReplica(name));
-            }
-
-            let possible_owners = self.possible_owners(&node, job, replicas);
-            let result = ask_owner(&node, possible_owners, job, command).await;
-            let error = match (result, old_replica) {
-                (Ok(status), _) => return Ok(status),
-                // The old replica may be the owner, but cannot respond.
-                (Err(JobCommandError::NoOwner), Some(name)) => JobCommandError::OldReplica(name),
-                (Err(error), _) => error,
+            let possible_owners = self.possible_owners(&node, job);
+            let error = match ask_owner(&node, possible_owners, job, command).await {
+                Ok(status) => return Ok(status),
+                Err(error) => error,
             };
 
             if matches!(error, JobCommandError::TimedOut(_) | JobCommandError::Unconfirmed(_)) {
@@ -157,24 +142,20 @@ impl Services {
         }
     }
 
-    fn replicas_of(&self, job: &str) -> Replicas {
-        let state = self.registry.read();
-        let mut peers = standby::competitors(&state, job, SINGLETON);
-        peers.extend(FencedCandidate::competitors(&state, job));
-        let claim_holder = state.table.claim(job, SINGLETON).map(|claim| claim.node.clone());
-        Replicas { claim_holder, peers }
-    }
-
     /// Returns the replicas to which a command is sent.
-    fn possible_owners(&self, node: &Cluster, job: &str, replicas: Replicas) -> Vec<NodeId> {
+    fn possible_owners(&self, node: &Cluster, job: &str) -> Vec<NodeId> {
+        let state = self.registry.read();
         // Only the holder of the claim is asked. A replica that has lost its claim may not know that yet, and must not
         // start a second run.
-        if let Some(claim_holder) = replicas.claim_holder {
-            return vec![claim_holder];
+        if let Some(claim) = state.table.claim(job, SINGLETON) {
+            return vec![claim.node.clone()];
         }
 
-        // Without a claim, the registry does not show the owner, so all replicas are asked.
-        let mut possible_owners = replicas.peers;
+        // A job with a lease store has no claim. The registry then does not show the owner, so all replicas are asked.
+        let mut possible_owners = standby::competitors(&state, job, SINGLETON);
+        possible_owners.extend(FencedCandidate::competitors(&state, job));
+        drop(state);
+
         let is_scheduled_here = JobControls::of(&self.registry).get(job).is_some();
         if is_scheduled_here {
             possible_owners.push(node.view().local().id.clone());
@@ -183,29 +164,12 @@ impl Services {
     }
 }
 
-/// The replicas of a job, according to the registry.
-struct Replicas {
-    /// The node that has claimed the job. A job with a lease store has no claim.
-    claim_holder: Option<NodeId>,
-    /// The peers that run the job, or wait to run it.
-    peers: Vec<NodeId>,
-}
-
-impl Replicas {
-    /// Returns the name of a peer whose version does not support commands, if any.
-    fn find_old_replica(&self, node: &Cluster) -> Option<String> {
-        let is_old = |id: &NodeId| node.peer(id).is_some_and(|peer| !has_version_5(&peer));
-        let id = self.peers.iter().find(|id| is_old(id))?;
-        Some(id.name().to_owned())
-    }
-}
-
 fn may_repeat(command: Command, error: &JobCommandError) -> bool {
     match error {
-        JobCommandError::NoOwner | JobCommandError::OldReplica(_) | JobCommandError::Running => true,
+        JobCommandError::NoOwner | JobCommandError::Running => true,
         // The command may have taken effect, and only pausing and resuming are safe to repeat.
         JobCommandError::TimedOut(_) | JobCommandError::Unconfirmed(_) => command != Command::Run,
-        JobCommandError::Unknown(_) | JobCommandError::Stopped(_) => false,
+        JobCommandError::Unknown(_) | JobCommandError::OldReplica(_) | JobCommandError::Stopped(_) => false,
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use actix_memberlist::internal::{LogLimiter, TopicCounters, has_version_5, lock, max_ordered, send_encoded};
+use actix_memberlist::internal::{LogLimiter, TopicCounters, lock, max_ordered, send_encoded};
 use actix_memberlist::{Cause, Cluster, NodeId, NotSent, PeerMessage, SendError, Sent, TraceContext};
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -447,7 +447,7 @@ impl Publisher {
         // first loss makes that untrue.
         if *error == SendError::Leaving
             && !destination.may_have_lost
-            && let Some(peer) = node.peer(&destination.node).filter(has_version_5)
+            && let Some(peer) = node.peer(&destination.node)
         {
             let _ = peer.cast(&Finished::Revoked);
         }

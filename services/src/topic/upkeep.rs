@@ -13,7 +13,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use actix_memberlist::internal::{
-    LibraryHandlers, LinkObserver, has_version_5, lock, now, observe_links, serve_in_place, spawn_supervised,
+    LibraryHandlers, LinkObserver, lock, now, observe_links, serve_in_place, spawn_supervised,
 };
 use actix_memberlist::peer_messages::FromPeer;
 use actix_memberlist::{Cluster, NodeId, PeerMessage, Stopped, channel};
@@ -236,9 +236,8 @@ impl LinkObserver for Observer {
         let Some(incomplete) = incomplete_peers(topics, &common, unfinished) else { return };
 
         for peer in &node.peers() {
-            let has_all_messages = || incomplete.binary_search(peer.id()).is_err();
-            // Older releases have no handler for `Finished`.
-            if has_version_5(peer) && has_all_messages() {
+            let has_all_messages = incomplete.binary_search(peer.id()).is_err();
+            if has_all_messages {
                 // A hub's number is the version of the registry change that created it.
                 let last_hub = registry.read().table.version(peer.id());
                 let _ = peer.cast(&Finished::Delivered { last_hub, idle: common.idle_time() });
