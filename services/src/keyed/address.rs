@@ -208,7 +208,7 @@ impl KeyedActor {
     ///
     /// # Errors
     /// Fails like [`ask`](Self::ask). The reason is [`NotHandled::NoHandler`] if the key's host does not use
-    /// `keep_state`, or runs version 0.1.4 or earlier.
+    /// `keep_state`.
     pub fn delete_state(
         &self,
         within: Duration,

@@ -10,10 +10,10 @@ use actix_memberlist::{Json, MessageType, NodeId, PeerMessage};
 use memberlist_catalog::{Catalog, message};
 use serde::{Deserialize, Serialize};
 
-use super::backups::messages::{Backup, Claim, DatedBackup, DatedClaim};
+use super::backups::messages::{DatedBackup, DatedClaim};
 use super::fencing::row::FORMAT;
 use super::handoff::busy_keys::late_state::Collect;
-use super::handoff::messages::{EarlyRelease, HostUpdate, Release, StatesRefused, TypedRelease};
+use super::handoff::messages::{EarlyRelease, HostUpdate, Release, StatesRefused};
 use super::routing::messages::{Answer, DeleteState, Deliver, Value};
 use super::state_types::{KeptState, KeyOnly};
 use crate::placement::hashing::{HostId, hash, slot_of, weight};
@@ -42,8 +42,6 @@ pub(crate) fn add(catalog: &mut Catalog) {
     message!(catalog, Deliver<Add>, "envelope of a keyed request")
         .constant("is envelope", <Deliver<Add>>::IS_ENVELOPE);
     message!(catalog, Answer);
-    message!(catalog, Backup);
-    message!(catalog, Claim);
     message!(catalog, Collect);
     message!(catalog, DatedBackup);
     message!(catalog, DatedClaim);
@@ -53,7 +51,6 @@ pub(crate) fn add(catalog: &mut Catalog) {
     message!(catalog, KeyOnly);
     message!(catalog, Release);
     message!(catalog, StatesRefused);
-    message!(catalog, TypedRelease);
     message!(catalog, Value<u32>);
 
     add_kept_state(catalog);

@@ -28,11 +28,11 @@ pub(crate) struct Format {
 pub(crate) struct HandedState {
     pub(crate) kind: Arc<str>,
     pub(crate) bytes: Bytes,
-    /// The schema of the state's type. Empty if the state was sent by version 0.1.2 of this library. The
-    /// field is not serialized, because `TypedReleases` sends each distinct schema only once.
+    /// The schema of the state's type. The field is not serialized, because `TypedReleases` sends each distinct schema
+    /// only once.
     #[serde(skip)]
     pub(crate) description: Bytes,
-    /// When the key had its last request. Only `EarlyReleases` sends this time.
+    /// When the key had its last request. `EarlyReleases` sends this time in a separate list.
     #[serde(skip)]
     pub(crate) last_request: Option<Instant>,
 }

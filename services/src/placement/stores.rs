@@ -11,12 +11,11 @@ use super::hashing::HostId;
 use crate::registry::entry::{HOST, Record, Role};
 use crate::registry::state::State;
 
-/// The labels of a store's entry, and of the second entry that it has while its node is leaving. Versions up to
-/// 0.1.3 ignore both.
+/// The labels of a store's entry, and of the second entry that it has while its node is leaving.
 const STORE: &str = "store";
 const CLOSING_STORE: &str = "closing store";
 
-/// The start of the label of a [`Profile`]. Versions up to 0.1.4 ignore such an entry.
+/// The start of the label of a [`Profile`].
 const PROFILE_PREFIX: &str = "store profile ";
 
 fn record(name: &Arc<str>, label: &str) -> Record {
@@ -65,7 +64,7 @@ pub(crate) struct ListedStore {
     pub(crate) id: HostId,
     /// Whether the store's node is leaving.
     pub(crate) is_closing: bool,
-    /// `None` for a store of version 0.1.4.
+    /// `None` if the profile's entry did not fit into the local registry.
     pub(crate) profile: Option<Profile>,
 }
 

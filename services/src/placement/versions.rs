@@ -173,8 +173,7 @@ impl Placement {
     /// During a rolling deploy, the singleton then moves only once, to a new replica. Otherwise it would move
     /// to each old replica in turn.
     ///
-    /// The reordering does not change who owned the singleton in earlier placement versions. Nodes that run
-    /// version 0.1.2 of this library interpret the list in the same way.
+    /// The reordering does not change who owned the singleton in earlier placement versions.
     pub(crate) fn prefer_new_hosts(&mut self, version: u64) {
         let new_count = self.hosts.iter().filter(|listed| listed.from == version).count();
         let owner_index = self.hosts.iter().position(|listed| listed.is_in_version(version - 1));

@@ -65,7 +65,7 @@ pub(super) struct SlotTransfer {
 }
 
 impl Transfer {
-    /// Every version accepts an empty transfer, and does no work for it.
+    /// The receiver does no work for an empty transfer.
     pub(super) fn empty(limit: Limit) -> Self {
         Self { limit, slots: Vec::new() }
     }

@@ -1,4 +1,4 @@
-//! Sends requests to the store of actor states on a node, in the variants that the node's version supports.
+//! Sends requests to the store of actor states on a node.
 
 use std::time::Duration;
 
@@ -13,13 +13,11 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct StoreClient {
     /// `None` if the store's node is gone.
     peer: Option<Peer>,
-    /// Whether the store supports the variants with the time of each state's last change. Version 0.1.4 does not.
-    is_dated: bool,
 }
 
 impl StoreClient {
     pub(super) fn new(node: &Cluster, store: &ListedStore) -> Self {
-        Self { peer: peer_of(node, &store.id), is_dated: store.profile.is_some() }
+        Self { peer: peer_of(node, &store.id) }
     }
 
     fn peer(&self) -> Result<&Peer, AskError> {
@@ -27,18 +25,10 @@ impl StoreClient {
     }
 
     pub(super) async fn back_up(&self, backup: Backup) -> Result<Vec<Verdict>, AskError> {
-        if self.is_dated {
-            self.peer()?.ask(&DatedBackup::from(backup), TIMEOUT).await
-        } else {
-            self.peer()?.ask(&backup, TIMEOUT).await
-        }
+        self.peer()?.ask(&DatedBackup::from(backup), TIMEOUT).await
     }
 
     pub(super) async fn claim(&self, claim: Claim) -> Result<Claimed, AskError> {
-        if self.is_dated {
-            self.peer()?.ask(&DatedClaim(claim), TIMEOUT).await.map(Claimed::from)
-        } else {
-            self.peer()?.ask(&claim, TIMEOUT).await
-        }
+        self.peer()?.ask(&DatedClaim(claim), TIMEOUT).await.map(Claimed::from)
     }
 }

@@ -233,8 +233,6 @@ impl StayingStore {
         let is_owner = !report.history.is_empty()
             && report.promised == report.history.last().epoch
             && report.promised.writer == self.writer;
-        // Version 0.1.4 treats a deposit like the update of an owner, and so refuses it after a later claim.
-        let is_too_late = self.listed.profile.is_none() && report.promised > history.last().epoch;
-        history.covers(&report.confirmed) && !is_owner && !is_too_late
+        history.covers(&report.confirmed) && !is_owner
     }
 }

@@ -18,14 +18,12 @@ use crate::keyed::saved_state::Format;
 use crate::placement::hashing::Slot;
 
 /// A batch of updates from the owner of some slots. The response has one verdict for each update.
-#[derive(Default, Message, PeerMessage, Serialize, Deserialize)]
-#[rtype(result = "Vec<Verdict>")]
-#[peer_message(kind = "services.backup/1")]
+#[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Backup {
     pub(super) formats: Formats,
     pub(super) updates: Vec<(Slot, Update)>,
-    /// Whether the sender is not the owner, but a leaving store that passes its copies on. Only [`DatedBackup`] sends
-    /// this.
+    /// Whether the sender is not the owner, but a leaving store that passes its copies on. [`DatedBackup`] sends this
+    /// in a field of its own.
     #[serde(skip)]
     pub(super) is_deposit: bool,
 }
@@ -57,9 +55,7 @@ pub(crate) enum Verdict {
 }
 
 /// Asks a store for its copies of some slots, and makes it refuse their earlier owners.
-#[derive(Message, PeerMessage, Serialize, Deserialize)]
-#[rtype(result = "Claimed")]
-#[peer_message(kind = "services.claim-slots/1")]
+#[derive(Serialize, Deserialize)]
 pub(crate) struct Claim(pub(crate) Vec<SlotClaim>);
 
 #[derive(Serialize, Deserialize)]
@@ -134,21 +130,21 @@ pub(super) struct PackedEntry {
     written: Version,
     idle_millis: u64,
     is_from_minority: bool,
-    /// Version 0.1.4 does not know this field, so it travels in a separate list.
+    /// Travels in a separate list of [`DatedBackup`] or [`DatedClaimed`].
     #[serde(skip)]
     last_change: LastChange,
 }
 
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 enum LastChange {
-    /// The sender runs version 0.1.4, for which every request counts as a change.
+    /// The message has no item for the entry, so its last request counts as a change.
     #[default]
     Unknown,
     Never,
     MillisAgo(u64),
 }
 
-/// A variant of [`Backup`] with the time of each state's last change. Version 0.1.4 does not support it.
+/// The message that carries a [`Backup`], with the time of each state's last change.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Vec<Verdict>")]
 #[peer_message(kind = "services.backup/2")]
@@ -159,7 +155,7 @@ pub(crate) struct DatedBackup {
     changes: Vec<LastChange>,
 }
 
-/// A variant of [`Claim`] whose response has the time of each state's last change.
+/// The message that carries a [`Claim`]. Its response has the time of each state's last change.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "DatedClaimed")]
 #[peer_message(kind = "services.claim-slots/2")]

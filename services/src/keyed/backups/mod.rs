@@ -32,8 +32,7 @@
 //! - A store gives up a copy only for one whose history covers it.
 //!
 //! A store also outlives the loss of a lease. A handoff between two hosts with stores carries no states. A
-//! host without a store, which uses `hand_over` or runs version 0.1.3, gets them in an ordinary handoff, and
-//! holds no backups.
+//! host without a store, which uses `hand_over`, gets them in an ordinary handoff, and holds no backups.
 
 use std::rc::Rc;
 use std::sync::Arc;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use actix_memberlist::internal::{LibraryHandlers, now, panic_error, spawn};
 use actix_memberlist::{Cluster, PeerMessage, Receiver, Stopped, Subscription, channel};
 
-use super::messages::{Backup, Claim, DatedBackup, DatedClaim};
+use super::messages::{DatedBackup, DatedClaim};
 use super::store::{Budget, SharedStore, Store};
 use crate::keyed::clock;
 use crate::placement::stores::{Profile, store_record};
@@ -37,7 +37,7 @@ impl StoreServer {
         budget: Budget,
         profile: Profile,
     ) -> Result<Self, ServicesError> {
-        // The profile comes first, or peers would take the store for one of version 0.1.4.
+        // The profile comes first, and is dropped last, so that no peer sees the store without it.
         let profile_entry = publish(registry, profile.record(name))?;
 
         let shared_store = Arc::new(SharedStore::new(budget));
@@ -48,8 +48,6 @@ impl StoreServer {
             let inbox = StoreInbox {
                 claims: receiver(node, number, &mut handlers)?,
                 backups: receiver(node, number, &mut handlers)?,
-                undated_claims: receiver(node, number, &mut handlers)?,
-                undated_backups: receiver(node, number, &mut handlers)?,
             };
             spawn(node, serve(shared_store.clone(), name.clone(), inbox))?;
             Ok(None)
@@ -68,12 +66,10 @@ pub(super) fn publish(registry: &Arc<Registry>, record: Record) -> Result<Regist
     Registration::register_shared(registry, record, is_connected, None, |_, _| Ok(None))
 }
 
-/// The requests to a store. The undated variants come from version 0.1.4.
+/// The requests to a store.
 struct StoreInbox {
     claims: Receiver<DatedClaim>,
     backups: Receiver<DatedBackup>,
-    undated_claims: Receiver<Claim>,
-    undated_backups: Receiver<Backup>,
 }
 
 /// Returns the receiver of the messages `M` for the registration `number`, and adds its guard to `handlers`.
@@ -96,18 +92,6 @@ async fn serve(shared_store: Arc<SharedStore>, name: Arc<str>, mut inbox: StoreI
                 with_store(&shared_store, &name, |store| {
                     let claimed = store.on_claim(claim, clock::now());
                     responder.send(claimed.into());
-                });
-            }
-            Some((claim, responder)) = inbox.undated_claims.recv() => {
-                with_store(&shared_store, &name, |store| {
-                    let claimed = store.on_claim(claim, clock::now());
-                    responder.send(claimed);
-                });
-            }
-            Some((backup, responder)) = inbox.undated_backups.recv() => {
-                with_store(&shared_store, &name, |store| {
-                    let verdicts = store.on_backup(backup, clock::now());
-                    responder.send(verdicts);
                 });
             }
             Some((backup, responder)) = inbox.backups.recv() => {

@@ -199,8 +199,7 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// Even `ctx.notify` counts as a future of the actor.
     ///
     /// Without this option, the lifetime is the idle timeout, even if a timer is pending. `ctx.stop()` then
-    /// deletes the state, unless the actor is still starting. A host of version 0.1.4 always behaves that
-    /// way, whatever its peers have set.
+    /// deletes the state, unless the actor is still starting.
     #[doc(alias = "ttl", alias = "expiry", alias = "lifetime")]
     pub fn keep_for(mut self, lifetime: Duration) -> Self {
         self.keep_for = Some(lifetime.clamp(Duration::from_millis(1), MAX_DURATION));

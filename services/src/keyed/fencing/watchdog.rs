@@ -144,7 +144,6 @@ fn skip_timeout(state: &State, hosts: &Hosts) -> Option<Duration> {
     }
 
     let timeout = |host: &HostId| match eligibility::of(state, &host.node()) {
-        // A leaving host of version 0.1.3 or earlier counts as eligible.
         Eligibility::Eligible | Eligibility::Stopping => Some(SUCCESSOR_TIMEOUT),
         Eligibility::Drained => Some(DRAINED_SUCCESSOR_TIMEOUT),
         Eligibility::Starting | Eligibility::Joining => None,

@@ -5,8 +5,8 @@
 //! busy keys when the previous owner no longer lists it. The list moves with the slot.
 //!
 //! The new owner redirects the requests for a busy key to its straggler, which still begins some of them
-//! (`activation::late_requests`). All other requests are retried until the straggler has stopped. A host of version
-//! 0.1.3 waits for whole slots, and so does a host that takes over after a partition without fencing.
+//! (`activation::late_requests`). All other requests are retried until the straggler has stopped. A host that takes
+//! over after a partition without fencing waits for whole slots.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

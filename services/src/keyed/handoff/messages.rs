@@ -13,8 +13,7 @@ use crate::keyed::clock::before;
 use crate::keyed::saved_state::HandedState;
 use crate::placement::hashing::{HostId, Slot};
 
-/// Asks a host to release the given slots. The slots' new owner sends this request to each host that may have
-/// owned them before.
+/// The slots that an [`EarlyRelease`] asks for. As a message of its own, it names no slots and serves as a ping.
 #[derive(Clone, Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Releases")]
 #[peer_message(kind = "services.release/1")]
@@ -28,9 +27,9 @@ pub(crate) struct Release {
     pub(crate) max_bytes: usize,
 }
 
-/// The response to a release request, listing the slots that were released. A slot that still has running
-/// actors is omitted, and a later [`HostUpdate`] tells the requester to ask again.
-#[derive(Default, MessageResponse, Serialize, Deserialize)]
+/// The slots that a host has released in response to a request. A slot that cannot be released yet
+/// is omitted, and a later [`HostUpdate`] tells the requester to ask again.
+#[derive(MessageResponse, Serialize, Deserialize)]
 pub(crate) struct Releases(pub(crate) Vec<Released>);
 
 impl Releases {
@@ -38,7 +37,7 @@ impl Releases {
         self.0.is_empty()
     }
 
-    /// Returns the actor states of all slots, in the order to which the lists in the other messages refer.
+    /// Returns the actor states of all slots, in the order to which the lists in the response refer.
     fn states(&self) -> impl Iterator<Item = &HandedState> {
         self.0.iter().flat_map(|released| released.handoff.states.values())
     }
@@ -48,15 +47,9 @@ impl Releases {
     }
 }
 
-/// A variant of [`Release`] whose response also includes the schemas of the actor states. Nodes that run
-/// version 0.1.2 do not support this message.
-#[derive(Message, PeerMessage, Serialize, Deserialize)]
-#[rtype(result = "TypedReleases")]
-#[peer_message(kind = "services.release/2")]
-pub(crate) struct TypedRelease(pub(crate) Release);
-
-#[derive(MessageResponse, Serialize, Deserialize)]
-pub(crate) struct TypedReleases {
+/// [`Releases`] with the schemas of its actor states.
+#[derive(Serialize, Deserialize)]
+struct TypedReleases {
     releases: Releases,
     /// The distinct schemas of the actor states.
     descriptions: Vec<Bytes>,
@@ -89,8 +82,8 @@ impl From<TypedReleases> for Releases {
     }
 }
 
-/// A variant of [`TypedRelease`] that accepts slots whose actors are still busy. Versions up to 0.1.3 do not
-/// support this message.
+/// Asks a host to release some slots, even if some of their actors are still busy. The slots' new owner sends this
+/// request to each host that may have owned them before.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "EarlyReleases")]
 #[peer_message(kind = "services.release/3")]

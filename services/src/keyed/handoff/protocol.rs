@@ -5,10 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use actix_memberlist::internal::unlogged;
-use actix_memberlist::{AskError, Cause, Cluster, NotSent, Peer};
-use futures_util::FutureExt;
+use actix_memberlist::{AskError, Cause, Cluster, NotSent};
 
-use super::messages::{BusyList, EarlyRelease, HostUpdate, Release, Releases, TypedRelease};
+use super::messages::{BusyList, EarlyRelease, HostUpdate, Release, Releases};
 use super::slot::{Phase, PlacementMode};
 use super::slots::Slots;
 use crate::keyed::clock::{self, TICK_INTERVAL};
@@ -30,7 +29,7 @@ pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// hosts are not notified, and retry on a timer instead.
 const MAX_WAITING_HOSTS: usize = 4096;
 
-/// The error of a request to a host that has stopped, or whose version does not support the request.
+/// The error of a request to a host that has stopped.
 pub(crate) const NO_HANDLER: AskError = AskError::NotSent(NotSent::Never(Cause::NoHandler));
 
 /// Tracks the release requests that this host sends to one previous owner of its slots.
@@ -45,8 +44,6 @@ struct ReleaseRequests {
     unanswered_since: Option<Instant>,
     /// When the previous owner last released a slot.
     last_release: Option<Instant>,
-    /// The variant of the request to which the previous owner last responded.
-    variant: ReleaseVariant,
 }
 
 /// A host's pending release requests and notifications.
@@ -160,8 +157,11 @@ impl Handoffs {
             requests.retry_at = Some(now + TICK_INTERVAL);
             requests.unanswered_since.get_or_insert(now);
 
-            let response = request_release(peer, EarlyRelease { release, has_store }, requests.variant);
-            due.push(response.map(|(result, variant)| ReleaseResponse { host, result, variant }));
+            due.push(async move {
+                let response = peer.ask(&EarlyRelease { release, has_store }, RELEASE_TIMEOUT).await;
+                let result = response.map(|releases| releases.unpack(clock::now()));
+                ReleaseResponse { host, result }
+            });
         }
         due
     }
@@ -170,7 +170,7 @@ impl Handoffs {
     /// each with its `wait_id`.
     pub(crate) fn finish_request(
         &mut self,
-        ReleaseResponse { host, result, variant }: &ReleaseResponse,
+        ReleaseResponse { host, result }: &ReleaseResponse,
         slots: &mut Slots,
         reporter: &mut Reporter,
         now: Instant,
@@ -182,7 +182,6 @@ impl Handoffs {
         match result {
             Ok((releases, _)) => {
                 requests.unanswered_since = None;
-                requests.variant = *variant;
                 // Ask again immediately, because the size limit may have excluded some slots.
                 if !releases.is_empty() {
                     requests.retry_at = None;
@@ -246,49 +245,5 @@ impl Handoffs {
 
 pub(crate) struct ReleaseResponse {
     pub(crate) host: HostId,
-    pub(crate) result: ReleaseResult,
-    pub(crate) variant: ReleaseVariant,
-}
-
-/// The variants of the release request, newest first.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum ReleaseVariant {
-    #[default]
-    /// [`EarlyRelease`], which also accepts slots with busy actors.
-    Early,
-    /// [`TypedRelease`], whose response includes the schemas of the actor states.
-    Typed,
-    /// Version 0.1.2 of this library sends actor states without their schemas.
-    Untyped,
-}
-
-type ReleaseResult = Result<(Releases, BusyList), AskError>;
-
-/// Sends a release request as the given `variant`, and falls back to older variants if the peer does not support it.
-/// Returns the response, and the variant that was used.
-async fn request_release(
-    peer: Peer,
-    request: EarlyRelease,
-    variant: ReleaseVariant,
-) -> (ReleaseResult, ReleaseVariant) {
-    if variant == ReleaseVariant::Early {
-        match peer.ask(&request, RELEASE_TIMEOUT).await {
-            Ok(releases) => return (Ok(releases.unpack(clock::now())), ReleaseVariant::Early),
-            Err(NO_HANDLER) => {}
-            Err(error) => return (Err(error), ReleaseVariant::Early),
-        }
-    }
-
-    // The older variants list no busy keys.
-    if variant != ReleaseVariant::Untyped {
-        let typed_request = TypedRelease(request.release.clone());
-        match peer.ask(&typed_request, RELEASE_TIMEOUT).await {
-            Ok(releases) => return (Ok((releases.into(), BusyList::new())), ReleaseVariant::Typed),
-            Err(NO_HANDLER) => {}
-            Err(error) => return (Err(error), ReleaseVariant::Typed),
-        }
-    }
-
-    let response = peer.ask(&request.release, RELEASE_TIMEOUT).await;
-    (response.map(|releases| (releases, BusyList::new())), ReleaseVariant::Untyped)
+    pub(crate) result: Result<(Releases, BusyList), AskError>,
 }

@@ -207,8 +207,7 @@ impl Host {
 
         let offers = by_lease.lease.placement.listed().chain(&self.hosts.offers);
         let other_hosts = offers.map(|offer| offer.host.clone()).filter(|host| host != local_host).collect();
-        // A release request for no slots serves as the ping. All versions of this library respond to it, on the thread
-        // of their actors.
+        // A release request for no slots serves as the ping. A host responds on the thread of its actors.
         let ping = Release { from: local_host.clone(), number: 0, slots: Vec::new(), max_bytes: 0 };
         let deadline = self.leaving.as_ref().and_then(Leaving::ping_deadline);
         let pings = by_lease.successors.ask(node, other_hosts, &ping, deadline, now)?;

@@ -15,7 +15,7 @@ use super::{Host, PlacementSource};
 use crate::keyed::clock;
 use crate::keyed::handoff::busy_keys::SlotKey;
 use crate::keyed::handoff::messages::{HandoffState, HostUpdate, Releases, StatesRefused};
-use crate::keyed::handoff::protocol::{ReleaseResponse, ReleaseVariant};
+use crate::keyed::handoff::protocol::ReleaseResponse;
 use crate::keyed::handoff::slot::conflict::Winner;
 use crate::keyed::reporting::loss::Loss;
 use crate::keyed::reporting::reporter::Reporter;
@@ -62,7 +62,7 @@ impl Host {
         let Ok((releases, busy_keys)) = response.result else { return };
 
         self.mark_as_reachable(&response.host);
-        let received_slots = self.receive_slots(&response.host, releases, &requested_slots, response.variant);
+        let received_slots = self.receive_slots(&response.host, releases, &requested_slots);
 
         // No actor may start here for a key whose previous actor is still running.
         for (key, busy_host) in busy_keys {
@@ -92,7 +92,6 @@ impl Host {
         sender: &HostId,
         Releases(releases): Releases,
         requested_slots: &BTreeMap<Slot, u64>,
-        variant: ReleaseVariant,
     ) -> BTreeSet<Slot> {
         let winner = self.conflict_winner(sender);
         // A store keeps even the states that this release cannot read.
@@ -119,8 +118,7 @@ impl Host {
             }
         }
 
-        // A sender that supports only untyped requests runs version 0.1.2, which does not know `StatesRefused`.
-        if refused_states > 0 && variant != ReleaseVariant::Untyped {
+        if refused_states > 0 {
             self.send_refused_count(sender, refused_states);
         }
         received_slots

@@ -2,8 +2,6 @@
 //!
 //! The new owner of some slots asks this host to release them. This host responds with those slots that it can release
 //! now, and with their actor states. It notifies the new owner when to ask for the rest.
-//!
-//! The request has three variants, because hosts of older versions support only the older ones.
 
 use std::time::Instant;
 
@@ -15,18 +13,17 @@ use super::{Host, PlacementSource};
 use crate::keyed::clock;
 use crate::keyed::handoff::busy_keys::late_state::Collect;
 use crate::keyed::handoff::messages::{
-    EarlyRelease, EarlyReleases, HostUpdate, Release, Releases, StatesRefused, TypedRelease, TypedReleases,
+    EarlyRelease, EarlyReleases, HostUpdate, Release, Releases, StatesRefused,
 };
 use crate::keyed::handoff::slot::conflict::Winner;
 use crate::placement::hashing::{HostId, Slot};
 use crate::placement::offers::Hosting;
 
 /// Registers the handlers for the messages between hosts, under the host's registration `number`.
-pub(super) fn serve(node: &Cluster, number: u64, host: &Addr<Host>) -> [Result<Subscription, Stopped>; 6] {
+pub(super) fn serve(node: &Cluster, number: u64, host: &Addr<Host>) -> [Result<Subscription, Stopped>; 5] {
     let library = LibraryHandlers(node);
     [
         library.serve_at::<Release>(number, host.clone().recipient()),
-        library.serve_at::<TypedRelease>(number, host.clone().recipient()),
         library.serve_at::<EarlyRelease>(number, host.clone().recipient()),
         library.serve_at::<Collect>(number, host.clone().recipient()),
         library.serve_at::<HostUpdate>(number, host.clone().recipient()),
@@ -34,19 +31,10 @@ pub(super) fn serve(node: &Cluster, number: u64, host: &Addr<Host>) -> [Result<S
     ]
 }
 
-/// What the sender of a release request supports.
-#[derive(Clone, Copy, Default)]
-struct Requester {
-    /// Whether it accepts a slot in which some actors are still running, and waits only for their keys.
-    waits_for_busy_keys: bool,
-    /// Whether it uses `keep_state`, and recovers the states from the nodes' stores.
-    has_store: bool,
-}
-
 impl Host {
     /// Releases those of the requested slots that are ready. If any remain, the sender is notified later.
-    fn release(&mut self, request: Release, requester: Requester, ctx: &mut Context<Self>) -> Releases {
-        let Release { from, number: version, mut slots, max_bytes } = request;
+    fn release(&mut self, request: EarlyRelease, ctx: &mut Context<Self>) -> Releases {
+        let Release { from, number: version, mut slots, max_bytes } = request.release;
         let now = clock::now();
         let requested_count = slots.len();
 
@@ -63,7 +51,7 @@ impl Host {
         }
         // Do not report a slot as empty while its states are in flight to this host.
         slots.retain(|slot| self.slots.has_custody(*slot) || !self.handoffs.is_expecting(*slot));
-        let ready_slots = self.prepare_slots(slots, &from, requester, now);
+        let ready_slots = self.prepare_slots(slots, &from, request.has_store, now);
 
         let released = self.slots.release(&from, &ready_slots, max_bytes, now);
         if released.len() < requested_count {
@@ -84,20 +72,19 @@ impl Host {
         self.held_states() == 0 || self.leaving.as_ref().is_none_or(|leaving| leaving.may_send_states(now))
     }
 
-    /// Prepares slots for their release to `new_owner`, and returns those that are ready. If the new owner accepts
-    /// busy keys, a slot stops waiting for its slow actors. If the new owner has no store, the slot's kept states are
-    /// moved into the handoff.
+    /// Prepares slots for their release to `new_owner`, and returns those that are ready. In a planned move, a slot
+    /// stops waiting for its slow actors. If the new owner has no store, the slot's kept states are moved into the
+    /// handoff.
     fn prepare_slots(
         &mut self,
         mut slots: Vec<Slot>,
         new_owner: &HostId,
-        requester: Requester,
+        new_owner_has_store: bool,
         now: Instant,
     ) -> Vec<Slot> {
         // A new owner without a store needs the kept states in the response.
-        let needs_export = self.keeps_state() && !requester.has_store;
-        let accepts_busy_keys =
-            requester.waits_for_busy_keys && !needs_export && self.settings.hosting != Hosting::Singleton;
+        let needs_export = self.keeps_state() && !new_owner_has_store;
+        let accepts_busy_keys = !needs_export && self.settings.hosting != Hosting::Singleton;
         // After a partition without fencing, the new owner needs all states of a slot to resolve the conflicts.
         // `UnpausedHost` is the result if this host knows of no partition.
         let may_conflict =
@@ -120,19 +107,12 @@ impl Host {
     }
 }
 
+/// Responds to the ping of a host that is about to resign.
 impl Handler<Release> for Host {
     type Result = Releases;
 
-    fn handle(&mut self, request: Release, ctx: &mut Context<Self>) -> Releases {
-        self.release(request, Requester::default(), ctx)
-    }
-}
-
-impl Handler<TypedRelease> for Host {
-    type Result = TypedReleases;
-
-    fn handle(&mut self, TypedRelease(request): TypedRelease, ctx: &mut Context<Self>) -> TypedReleases {
-        self.release(request, Requester::default(), ctx).into()
+    fn handle(&mut self, _: Release, _: &mut Context<Self>) -> Releases {
+        Releases(Vec::new())
     }
 }
 
@@ -140,8 +120,7 @@ impl Handler<EarlyRelease> for Host {
     type Result = EarlyReleases;
 
     fn handle(&mut self, request: EarlyRelease, ctx: &mut Context<Self>) -> EarlyReleases {
-        let requester = Requester { waits_for_busy_keys: true, has_store: request.has_store };
-        let releases = self.release(request.release, requester, ctx);
+        let releases = self.release(request, ctx);
 
         let Releases(released_slots) = &releases;
         let busy_keys = released_slots

@@ -1,5 +1,5 @@
 //! Recovers the states of a slot from the stores before the slot opens. Also exchanges states with hosts that
-//! have no store, because they use `hand_over` or an earlier version of this library.
+//! have no store, because they use `hand_over`.
 //!
 //! In a recovery, the new owner merges the copies of the other stores. To *export* a slot is to move its recovered
 //! states from the store into the slot's handoff, for a new owner without a store.

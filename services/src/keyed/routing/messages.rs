@@ -13,8 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::payload::Payload;
 use crate::placement::hashing::HostId;
 
-/// A bit in a request's ticket, which is set if a keyed actor has sent the request. Versions up to 0.1.3 treat
-/// tickets as opaque.
+/// A bit in a request's ticket, which is set if a keyed actor has sent the request.
 pub(crate) const IS_NESTED: u64 = 1 << 63;
 
 /// A request for the actor of a key. It has the same `KIND` as the application's message.

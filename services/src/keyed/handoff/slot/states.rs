@@ -152,7 +152,6 @@ impl SlotState {
         let count_before = self.states.len();
         let mut oldest_request = now;
         self.states.retain(|key, state| {
-            // Older versions hand off no time of the last request, so such a state ages from its first scan.
             let last_request = *state.last_request.get_or_insert(now);
             let is_idle = last_request + idle_timeout <= now;
             if is_idle {
