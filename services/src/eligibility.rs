@@ -5,9 +5,7 @@
 //! is strict, which keeps two ineligible replicas from giving way to each other forever.
 //!
 //! An ineligible node publishes its reason in one registry entry, called its mark. The mark precedes the
-//! node's offers in the registry, so no peer sees an offer without it. Versions up to 0.1.3 ignore marks and
-//! publish none, so they count as eligible. They compute the same owners, because a replica that gives way
-//! withdraws its offer.
+//! node's offers in the registry, so no peer sees an offer without it. A replica that gives way withdraws its offer.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;

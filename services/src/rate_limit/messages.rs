@@ -79,7 +79,7 @@ impl PeerMessage for Transfer {
     const KIND: &'static str = "services.rate-limit.transfer/1";
 }
 
-/// Makes a replica forget all that it knows of a key. Version 0.1.4 has no handler for it.
+/// Makes a replica forget all that it knows of a key.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Reset {
     pub(super) slot: u16,

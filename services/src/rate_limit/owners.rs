@@ -10,7 +10,7 @@ use crate::placement::hashing::{SLOTS, hash, weight};
 use crate::registry::entry::{Entry, HOST, Record, Role};
 use crate::registry::state::State;
 
-/// The label of the registry entry with which a replica offers to own slots. Versions up to 0.1.3 ignore it.
+/// The label of the registry entry with which a replica offers to own slots.
 const LABEL: &str = "rate limiter";
 
 /// How long the slots of a crashed owner count as orphaned. In this time, all replicas learn of the crash and report

@@ -18,11 +18,8 @@ pub enum ResetError {
     /// The named replica has not confirmed the reset in time. The reset can still arrive there.
     #[error("the replica {0:?} has not confirmed the reset, so the key may still be limited; try again")]
     Unconfirmed(String),
-    /// The named replica runs version 0.1.4, or has just dropped its limiter.
-    #[error(
-        "the replica {0:?} cannot reset keys, because it runs version 0.1.4 or has just stopped its limiter, so the \
-         key may still be limited; try again after the deploy"
-    )]
+    /// The named replica has just dropped its limiter.
+    #[error("the replica {0:?} has just stopped its limiter, so the key may still be limited; try again")]
     Unsupported(String),
     /// This node has stopped. Nothing has changed.
     #[error("the node has stopped")]

@@ -2,12 +2,11 @@
 //!
 //! Such a node publishes one registry entry, called its *mark*:
 //!
-//! - The mark has the same KIND as the entries of [`eligibility`](crate::eligibility), because version 0.1.4 accepts
-//!   that KIND even in a full registry.
+//! - The mark has the same KIND as the entries of [`eligibility`](crate::eligibility), which even a full registry
+//!   accepts.
 //! - The mark has a different name than those entries, because a node that stops during its startup must keep its
 //!   rank for keys, singletons and jobs.
-//! - The label shows whether the node is ineligible or stopping. Version 0.1.5 ignores the label, and treats every
-//!   marked node as stopping.
+//! - The label shows whether the node is ineligible or stopping.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;

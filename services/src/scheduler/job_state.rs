@@ -38,7 +38,7 @@ pub(super) struct Job {
     /// repeated.
     pub(super) unsaved: RefCell<Option<Record>>,
     pub(super) has_seen_record: Cell<bool>,
-    /// The latest pause that this replica has read. It restores a pause that an older version has dropped.
+    /// The latest pause that this replica has read. It restores the pause if the store loses the record.
     pause: Cell<Option<Pause>>,
     /// The occurrence that was being run or retried when the record was last read.
     pub(super) open_occurrence: Cell<Option<Millis>>,
@@ -130,8 +130,7 @@ impl Job {
         Some(loaded)
     }
 
-    /// Keeps the later of the record's pause and the remembered pause in both places. An older version drops the
-    /// pause when it writes the record.
+    /// Keeps the later of the record's pause and the remembered pause in both places.
     fn restore_pause(&self, record: &mut Record) {
         let latest_pause = record.pause.max(self.pause.get());
         record.pause = latest_pause;

@@ -49,8 +49,8 @@ pub(super) struct Record {
     /// lease store.
     #[serde(rename = "term")]
     pub(super) token: Option<FencingToken>,
-    /// The name and instance ID of the node that has started the run in progress. Versions up to 0.1.3 drop
-    /// this field and the following fields.
+    /// The name and instance ID of the node that has started the run in progress. The records of versions up to
+    /// 0.1.3 lack this field and the following fields.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) runner: Option<(String, u64)>,
     #[serde(default, skip_serializing_if = "Option::is_none")]

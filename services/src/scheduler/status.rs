@@ -27,7 +27,7 @@ pub struct JobStatus {
     /// How long the job has been overdue. Zero while the job is on time.
     #[serde(rename = "overdue_seconds", with = "seconds")]
     pub overdue: Duration,
-    /// The last ten runs, newest first. Replicas of versions up to 0.1.3 do not record their runs.
+    /// The last ten runs, newest first.
     pub runs: Vec<JobRun>,
 }
 

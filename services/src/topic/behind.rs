@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix_memberlist::internal::spawn;
-use actix_memberlist::{AskError, Cause, Cluster, NodeId, NotSent, SendError, Sent, WeakCluster};
+use actix_memberlist::{Cluster, NodeId, SendError, Sent, WeakCluster};
 use tokio::time::Instant;
 
 use super::destination::{CatchUpState, Destination};
@@ -140,9 +140,6 @@ impl CatchUpTask {
         let requested_at = Instant::now();
         let hub_age = match peer.ask(&OpenFor(self.hub_number), REQUEST_TIMEOUT).await {
             Ok(hub_age) => hub_age,
-            // Older releases have no handler for this request. Their hubs get the messages published since
-            // this node learned of them.
-            Err(AskError::NotSent(NotSent::Never(Cause::NoHandler))) => None,
             Err(error) => {
                 tracing::debug!(id = %self.hub_node, %error, "failed to ask a peer for the age of its subscription");
                 return false;

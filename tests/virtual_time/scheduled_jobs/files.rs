@@ -83,7 +83,7 @@ fn later_command_wins_if_an_outdated_replica_starts_first() {
 }
 
 #[test]
-fn later_command_wins_if_an_outdated_replica_removes_its_keys_as_version_0_1_4_does() {
+fn later_command_wins_if_an_outdated_replica_removes_all_keys_that_it_knows() {
     for (is_pause, runs) in [(true, 0), (false, 3)] {
         in_mode(false, Schedule::every(MINUTE), async |cluster, app, _| {
             let [current, outdated] = miss_command(&cluster, &app, is_pause).await;
@@ -91,7 +91,7 @@ fn later_command_wins_if_an_outdated_replica_removes_its_keys_as_version_0_1_4_d
                 let records: Records = node.shared_map_with(MAP, in_file(&outdated)).await.unwrap();
                 let (_, record) = records.to_vec().pop().unwrap();
                 records.clear().unwrap();
-                records.insert(("released".into(), 1), record).unwrap();
+                records.insert(("outdated".into(), 1), record).unwrap();
             };
             cluster.start(1, take_over).await;
 

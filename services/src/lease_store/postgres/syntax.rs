@@ -2,7 +2,7 @@
 //! `key=value` pairs.
 //!
 //! tokio-postgres has a parser, but it fails on the first option that it lacks, such as `sslrootcert`. This
-//! parser accepts every string that tokio-postgres accepts, because version 0.1.2 did. Its errors never quote
+//! parser accepts every string that tokio-postgres accepts. Its errors never quote
 //! the string, because any part may belong to the password.
 
 use percent_encoding::percent_decode_str;

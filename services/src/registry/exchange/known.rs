@@ -14,9 +14,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
-use super::{Changes, Exchange, Pull, REQUEST_TIMEOUT};
+use super::{Changes, Exchange, REQUEST_TIMEOUT};
 use crate::registry::registration::Registration;
-use crate::registry::replica::NodeVersion;
 use crate::registry::shared::Registry;
 
 /// The initial delay before a confirmation request to a member is retried. The delay doubles after each
@@ -140,8 +139,9 @@ async fn confirm_with_retries(registry: &Registry, peer: &Peer, version: u64, de
             return false;
         }
 
-        match has_changes(registry, peer, version, time_left.min(REQUEST_TIMEOUT)).await {
-            Ok(true) => return true,
+        match peer.ask(&HasChanges(version), time_left.min(REQUEST_TIMEOUT)).await {
+            // A peer without a handler has no registry.
+            Ok(true) | Err(NO_HANDLER) => return true,
             // The broadcast is delayed or lost.
             Ok(false) => resend_changes(registry, peer, version),
             Err(error) => {
@@ -154,35 +154,6 @@ async fn confirm_with_retries(registry: &Registry, peer: &Peer, version: u64, de
         sleep(delay.min(time_left)).await;
     }
     true
-}
-
-/// Asks a peer whether it has applied the local changes up to `version`.
-async fn has_changes(
-    registry: &Registry,
-    peer: &Peer,
-    version: u64,
-    timeout: Duration,
-) -> Result<bool, AskError> {
-    let response = peer.ask(&HasChanges(version), timeout).await;
-    if response != Err(NO_HANDLER) {
-        return response;
-    }
-
-    // Older releases have no handler for `HasChanges`. They do handle `Pull`, and return an update only if they have
-    // something newer than the previous version.
-    let local_id = registry.read().id.clone();
-    let previous = NodeVersion {
-        name: local_id.name().into(),
-        run: local_id.run(),
-        version: version - 1,
-        covered: None,
-    };
-    match peer.ask(&Pull { known: vec![previous], of_all: false }, timeout).await {
-        Ok(response) => Ok(response.updates.iter().any(|update| update.id() == local_id)),
-        // The peer has no registry.
-        Err(error) if error == NO_HANDLER => Ok(true),
-        Err(error) => Err(error),
-    }
 }
 
 /// Sends the local changes from `version` onwards directly to one peer.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use actix::prelude::*;
 use actix_memberlist::internal::unlogged;
 use actix_memberlist::peer_messages::FromPeer;
-use actix_memberlist::{AskError, Cause, NotSent, Peer, PeerMessage};
+use actix_memberlist::{Peer, PeerMessage};
 use serde::{Deserialize, Serialize};
 
 use super::Exchange;
@@ -23,16 +23,13 @@ pub(super) struct PathTest {
     asks_back: bool,
 }
 
-/// Returns whether requests pass in both directions. A peer up to version 0.1.6 confirms only the way there.
+/// Returns whether requests pass in both directions.
 pub(crate) async fn test_path(peer: Peer) -> bool {
     ask(peer, PathTest { asks_back: true }).await
 }
 
 async fn ask(peer: Peer, test: PathTest) -> bool {
-    match unlogged(peer).ask(&test, TIMEOUT).await {
-        Ok(has_passed) => has_passed,
-        Err(error) => error == AskError::NotSent(NotSent::Never(Cause::NoHandler)),
-    }
+    unlogged(peer).ask(&test, TIMEOUT).await == Ok(true)
 }
 
 impl Handler<FromPeer<PathTest>> for Exchange {

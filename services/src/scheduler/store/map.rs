@@ -6,8 +6,8 @@
 //!
 //! The job's owner removes the entries of former members. Its local copy may come from an outdated file, so a
 //! peer may have a newer value for any of these keys. The owner therefore removes only the values that it has
-//! read. Release 0.1.4 removes newer values too. To survive that, the latest pause or resume also has a key of
-//! its own, which an outdated file lacks.
+//! read. Only the removal of a very old entry can erase a newer value too. To survive that, the latest pause or resume
+//! also has a key of its own, which an outdated file lacks.
 //!
 //! The map is named `schedule/NAME`. When a replica takes over a job, it first reads the job's record from
 //! all reachable holders of the shared map. If this read does not succeed within 5 s, the new owner logs a

@@ -77,7 +77,6 @@ fn repeated_hosts_are_noticed_and_keep_their_order() {
     assert_eq!(summary("host=a host=b"), "a:5432,b:5432 - - - Prefer");
 }
 
-/// Version 0.1.2 passed the string to tokio-postgres.
 #[test]
 fn strings_that_tokio_postgres_accepts_keep_their_meaning() {
     for text in [
@@ -91,10 +90,10 @@ fn strings_that_tokio_postgres_accepts_keep_their_meaning() {
         "host=h hostaddr=::1 keepalives_retries=3 tcp_user_timeout=4 sslmode=disable =rest",
         "host=h password=postgres://x target_session_attrs=read-only",
     ] {
-        let mut released = text.parse::<Config>().unwrap();
-        released.target_session_attrs(TargetSessionAttrs::ReadWrite);
-        if released.get_application_name().is_none() {
-            released.application_name(APPLICATION_NAME);
+        let mut expected = text.parse::<Config>().unwrap();
+        expected.target_session_attrs(TargetSessionAttrs::ReadWrite);
+        if expected.get_application_name().is_none() {
+            expected.application_name(APPLICATION_NAME);
         }
 
         // The lease store keeps the servers apart from the config, so add them before the comparison.
@@ -109,13 +108,13 @@ fn strings_that_tokio_postgres_accepts_keep_their_meaning() {
             if let Some(address) = server.address {
                 config.hostaddr(address);
             }
-            let ports = released.get_ports();
+            let ports = expected.get_ports();
             assert_eq!(server.port, *ports.get(index).or(ports.first()).unwrap_or(&DEFAULT_PORT));
         }
-        for port in released.get_ports() {
+        for port in expected.get_ports() {
             config.port(*port);
         }
-        assert_eq!(config, released, "{text}");
+        assert_eq!(config, expected, "{text}");
     }
 }
 
