@@ -64,13 +64,9 @@ impl Schemas {
     /// Checks that this node can correctly decode values that were encoded with the schema `written_as`. If
     /// it cannot, the error names the incompatible field.
     ///
-    /// The check is symmetric: swapping this node's schema and `written_as` gives the same result. The check
-    /// always succeeds if `written_as` is `None`.
-    pub(crate) fn check(&self, part: Part, written_as: Option<&Bytes>) -> Result<(), String> {
-        match written_as {
-            Some(description) => self.0[part as usize].check_written_as(description),
-            None => Ok(()),
-        }
+    /// The check is symmetric: swapping this node's schema and `written_as` gives the same result.
+    pub(crate) fn check(&self, part: Part, written_as: &[u8]) -> Result<(), String> {
+        self.0[part as usize].check_written_as(written_as)
     }
 }
 

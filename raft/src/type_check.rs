@@ -7,12 +7,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use actix_memberlist::internal::lock;
-use actix_memberlist::{AskError, Cause, NodeId, NotSent, Peer};
-use bytes::Bytes;
+use actix_memberlist::{AskError, NodeId, Peer};
 use memberlist_protocol::util::text;
 use tokio::time::timeout;
 
-use crate::group::{inquire, why_no_state};
+use crate::group::why_no_state;
 use crate::messages::Describe;
 use crate::schemas::{Part, Schemas};
 
@@ -77,8 +76,12 @@ impl TypeCheck {
         }
 
         // Boxed, because it is rare and would enlarge the future of every message.
-        let descriptions = Box::pin(describe(peer, within)).await.map_err(TypeError::NoAnswer)?;
-        let compare = |part: Part| self.schemas.check(part, descriptions.get(part as usize));
+        let response = Box::pin(peer.ask(&Describe, within)).await;
+        let descriptions = response.map_err(|error| TypeError::NoAnswer(why_no_state(error)))?;
+        let compare = |part: Part| match descriptions.get(part as usize) {
+            Some(description) => self.schemas.check(part, description),
+            None => Err("the voter has sent no schema".to_owned()),
+        };
 
         // Cache the results for all types, so that a later check of other types needs no request.
         let compatible_parts = Part::ALL.into_iter().filter(|part| compare(*part).is_ok()).collect();
@@ -117,27 +120,4 @@ fn incompatible(peer: &Peer, part: Part, difference: &str) -> TypeError {
         "the {part} type of voter {voter} is incompatible with this node's: {difference} (written there, read here); \
          use the same type on both nodes"
     ))
-}
-
-/// Requests a voter's schemas. Returns an empty list if the voter runs version 0.1.2, which does not provide
-/// schemas.
-async fn describe(peer: &Peer, within: Duration) -> Result<Vec<Bytes>, String> {
-    if let Some(descriptions) = request_schemas(peer, within).await? {
-        return Ok(descriptions);
-    }
-
-    // A missing handler can also mean that the voter is still starting. Once the voter responds to an `Inquiry`,
-    // all of its handlers are registered, so ask again.
-    inquire(peer, within).await?;
-    let descriptions = request_schemas(peer, within).await?;
-    Ok(descriptions.unwrap_or_default())
-}
-
-/// Returns `None` if the peer has no handler for the request.
-async fn request_schemas(peer: &Peer, within: Duration) -> Result<Option<Vec<Bytes>>, String> {
-    match peer.ask(&Describe, within).await {
-        Ok(descriptions) => Ok(Some(descriptions)),
-        Err(AskError::NotSent(NotSent::Never(Cause::NoHandler))) => Ok(None),
-        Err(error) => Err(why_no_state(error)),
-    }
 }

@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use actix_memberlist::discover::JoinState;
-use actix_memberlist::{AskError, Cause, NotSent};
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
@@ -167,11 +166,7 @@ async fn find_witness(session: &Session) -> Result<Option<String>, String> {
 
 async fn has_seen_group(session: &Session, name: &str) -> Result<bool, String> {
     let peer = session.group.peer(name)?;
-    match peer.ask(&HasSeenGroup, session.timing.response_timeout()).await {
-        // Voters of 0.1.2 do not handle this message.
-        Err(AskError::NotSent(NotSent::Never(Cause::NoHandler))) => Ok(false),
-        response => response.map_err(why_no_state),
-    }
+    peer.ask(&HasSeenGroup, session.timing.response_timeout()).await.map_err(why_no_state)
 }
 
 /// Fails if one of the voters has a log. This voter then remembers that it has seen the group.

@@ -30,7 +30,7 @@ use super::types::{self, Entry, LogId, Types, Vote};
 use crate::encoding::{decode, encode};
 
 /// The version of the file layout. Adding a key to the `meta` table does not require a new version, because
-/// earlier releases ignore unknown keys.
+/// readers ignore unknown keys.
 const FORMAT: u32 = 1;
 
 const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");

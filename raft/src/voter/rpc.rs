@@ -201,8 +201,7 @@ impl PeerMessage for Install {
     const KIND: &'static str = "raft.snapshot/1";
 }
 
-/// Asks a voter with an empty log whether it has seen signs that the group already existed. Voters of 0.1.2
-/// do not handle this message.
+/// Asks a voter with an empty log whether it has seen signs that the group already existed.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "bool")]
 pub(super) struct HasSeenGroup;

@@ -89,8 +89,6 @@ impl Server {
         let library = LibraryHandlers(node);
         let number = settings.group.number;
         let subscriptions = vec![
-            // Registered before `Inquiry`, because a voter that handles `Inquiry` but not `Describe` is
-            // assumed to run 0.1.2.
             library.serve_at::<Describe>(number, server.clone().recipient())?,
             library.serve_at::<HasSeenGroup>(number, server.clone().recipient())?,
             library.serve_at::<Append>(number, server.clone().recipient())?,
@@ -99,6 +97,7 @@ impl Server {
             library.serve_at::<Transfer>(number, server.clone().recipient())?,
             library.serve_upload_at::<Install>(number, server.clone().recipient())?,
             library.serve_requests_at::<Call>(number, server.clone().recipient())?,
+            // Registered last, so that a voter which responds to `Inquiry` handles all other messages.
             library.serve_at::<Inquiry>(number, server.recipient())?,
         ];
         Ok(Serving { _subscriptions: subscriptions, supervisor })

@@ -46,7 +46,7 @@ pub(super) fn check(contents: &Contents, codec: &Codec) -> Result<Option<StoredT
 }
 
 fn check_compatible(schemas: &Schemas, part: Part, stored: &Bytes) -> Result<(), String> {
-    schemas.check(part, Some(stored)).map_err(|difference| {
+    schemas.check(part, stored).map_err(|difference| {
         format!("was written with an incompatible {part} type: {difference}; restore the previous type")
     })
 }
