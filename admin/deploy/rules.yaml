@@ -50,21 +50,8 @@ groups:
         expr: |
           (memberlist_member_state{state="joined"} == 1 and memberlist_member_state{state="joined"} offset 1m == 1)
           * ignoring (member, state, node_state) group_left () max_over_time(memberlist_node_instances{node_state="alive"}[2m])
-      # The fraction of a node's probes that were answered only over TCP. After a fallback to TCP, a node can count more
-      # lost UDP pings than probes.
-      - record: memberlist:udp_lost:share3m
-        expr: |
-          clamp_max(increase({__name__=~"memberlist_udp_lost(_total)?"}[3m]) / increase(memberlist_probe_seconds_count[3m]), 1)
-      # The nodes whose UDP is blocked. A node of version 0.1.2 has no fallback, so its probes are counted instead. The peers
-      # of a blocked node also lose some probes, so only the nodes with the highest loss count.
       - record: memberlist:udp_blocked
-        expr: |
-          memberlist_udp_fallback == 1
-          or (
-            memberlist:udp_lost:share3m > 0.5
-            and memberlist:udp_lost:share3m > on (job) group_left () 0.8 * max by (job) (memberlist:udp_lost:share3m)
-            unless memberlist_udp_fallback
-          )
+        expr: memberlist_udp_fallback == 1
       - record: memberlist:udp_blocked_everywhere
         expr: count by (job) (memberlist:udp_blocked) > 1 > memberlist:joined:nodes / 2
       # The network paths with a problem. Each path is listed once for each of its ends, in the label `member`.
@@ -90,8 +77,8 @@ groups:
           )
       - record: memberlist:running:nodes
         expr: count by (job) (memberlist_member_state{state="joined"})
-      # The clusters without a ready replica. A node without the gauge, such as one of version 0.1.4, may be ready. If all
-      # replicas are isolated, the alert about that cause is enough.
+      # The clusters without a ready replica. A node whose exporter lacks the gauge may be ready. If all replicas are
+      # isolated, the alert about that cause is enough.
       - record: memberlist:no_ready_replica
         expr: |
           count by (job) (memberlist_ready == 0 unless on (job, instance) memberlist:isolated)
@@ -229,7 +216,7 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} reaches {{ $value | humanizePercentage }} of the members only over TCP"
+          summary: "{{ $labels.instance }} reaches its peers only over TCP"
           runbook: "memberlist doctor, then open UDP between the hosts in both directions"
       - alert: MemberlistUdpBlockedEverywhere
         expr: memberlist:udp_blocked_everywhere
@@ -301,12 +288,7 @@ groups:
           summary: "{{ $labels.instance }} cannot write its rejoin file"
           runbook: "memberlist monitor, then check the disk"
       - alert: MemberlistCertificateExpiring
-        # Nodes up to version 0.1.3 export only the time.
-        expr: |
-          (memberlist_certificate_expiry_timestamp_seconds - time()) and (
-            memberlist_certificate_expiring == 1
-            or memberlist_certificate_expiry_timestamp_seconds - time() < 3600 unless memberlist_certificate_expiring
-          )
+        expr: (memberlist_certificate_expiry_timestamp_seconds - time()) and memberlist_certificate_expiring == 1
         for: 1m
         labels: { severity: warning }
         annotations:

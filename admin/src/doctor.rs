@@ -23,7 +23,7 @@
 //!
 //! Reports travel as JSON between nodes of different versions, and any of those nodes can run the steps
 //! above. The serialized names of [`Kind`] must therefore not change. The text of a finding can be reworded,
-//! provided that member names and numbers remain separate words, because version 0.1.2 searches for them.
+//! provided that numbers remain separate words, because findings that differ only in their numbers are merged.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,7 +55,6 @@ pub(crate) mod reach;
 mod readiness;
 pub(crate) mod recent;
 mod refusals;
-mod released;
 mod views;
 mod warnings;
 
@@ -136,9 +135,7 @@ async fn collect_findings(admin: &AdminState, view: &View, reports: &ReportsByNa
 fn from_each_report(reports: &ReportsByName<'_>, select: fn(&Report) -> &Vec<Finding>) -> Vec<Located> {
     let mut findings = Vec::new();
     for (name, report) in reports {
-        let mut reported: Vec<_> = select(report).iter().cloned().map(released::upgrade).collect();
-        finding::complete_remainders(&mut reported);
-        findings.extend(reported.into_iter().map(|finding| finding.located_at(name)));
+        findings.extend(select(report).iter().map(|finding| finding.clone().located_at(name)));
     }
     findings
 }

@@ -7,7 +7,7 @@ use actix_memberlist::internal::{Eligibility, JoinHealth, Probe, eligibility, is
 use actix_memberlist::{Cluster, Readiness};
 use serde::{Deserialize, Serialize};
 
-/// The reason that the report of a drained node gives, in every release.
+/// The reason that the report of a drained node gives. Peers compare it, so it must not change.
 pub(crate) const DRAINED: &str = "drained";
 
 /// The result of a member's readiness probe.
@@ -18,7 +18,7 @@ pub(crate) struct ProbeReport {
     pub(crate) unready: Option<String>,
     /// How long the probe has had this result, if that is known.
     pub(crate) seconds: Option<u64>,
-    /// Whether the replica is unready, but within the time that a start may take. Releases up to 0.1.5 do not report it.
+    /// Whether the replica is unready, but within the time that a start may take.
     pub(crate) is_starting: bool,
 }
 

@@ -70,7 +70,7 @@ pub(crate) struct AskStates {
     of: Option<String>,
 }
 
-/// Asks a node for the instance of each live member. Releases up to 0.1.2 do not respond.
+/// Asks a node for the instance of each live member.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Instances")]
 #[peer_message(kind = "memberlist.instances/1", lane = Urgent)]
@@ -88,7 +88,7 @@ pub(crate) struct AskRoundTrip {
     to: String,
 }
 
-/// The status of one node.
+/// The status of one node. A node whose routes have been dropped sends the default.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Report {
@@ -104,25 +104,23 @@ pub(crate) struct Report {
     pub(crate) keeps_keys: bool,
     /// Whether the node persists its label across restarts.
     pub(crate) keeps_label: bool,
-    /// Whether the application chooses the key and the label of the next start. Releases up to 0.1.4 do not report it.
+    /// Whether the application chooses the key and the label of the next start.
     pub(crate) is_configured_in_code: bool,
-    /// The node's release. Releases up to 0.1.2 do not report it.
+    /// The node's release.
     pub(crate) version: Option<String>,
-    /// The node's [TLS mode](actix_memberlist::Cluster::tls_mode). Releases up to 0.1.2 do not report it.
+    /// The node's [TLS mode](actix_memberlist::Cluster::tls_mode).
     pub(crate) tls: Option<String>,
-    /// When the keys, the label and the clock last changed. Releases up to 0.1.2 do not report it.
+    /// When the keys, the label and the clock last changed.
     pub(crate) ages: Option<SettingAges>,
-    /// Why the node gets no keyed actors, singletons or jobs, or `None` if it is eligible. Releases up to
-    /// 0.1.3 do not report it.
+    /// Why the node gets no keyed actors, singletons or jobs, or `None` if it is eligible.
     pub(crate) no_work: Option<String>,
-    /// The result of the readiness probe. Releases up to 0.1.4 do not report it.
+    /// The result of the readiness probe.
     pub(crate) probe: Option<ProbeReport>,
     /// The problems that `doctor` has found on the node.
     pub(crate) findings: Vec<Finding>,
     /// The observations of `doctor` that do not count as problems.
     pub(crate) hints: Vec<Finding>,
-    /// The findings about dead and flapping peers. They are not in `findings`, because version 0.1.2 would
-    /// repeat them for every reporter.
+    /// The findings about dead and flapping peers. The queried node uses those that its own view lacks.
     pub(crate) failed: Vec<Finding>,
     /// The names of some [absent members](crate::absent) that the node expects back.
     pub(crate) expected_back: Vec<String>,
@@ -399,7 +397,7 @@ async fn ask_in_groups(admin: &AdminState, peers: &[NodeId]) -> Reports {
 }
 
 /// Collects the reports of a group of nodes. One node of the group acts as a collector. Collectors may not respond,
-/// for example if they run an older version. If no collector responds, this function queries each node directly.
+/// for example if they have no admin routes. If no collector responds, this function queries each node directly.
 async fn ask_through_collector(admin: &AdminState, group: &[NodeId]) -> Reports {
     let request = AskReports { of: group.iter().map(|id| id.name().to_owned()).collect() };
     let view = admin.node.view();

@@ -26,7 +26,7 @@ const MAX_TEXT_LEN: usize = 4096;
 const INSTANCE_DIGITS: usize = 4;
 
 /// The fields in which this library's log events name a peer or its address.
-pub(crate) const PEER_FIELDS: [&str; 7] = ["member", "peer", "holder", "voter", "to", "from", "addr"];
+const PEER_FIELDS: [&str; 7] = ["member", "peer", "holder", "voter", "to", "from", "addr"];
 
 /// A log event at `warn` or `error` level.
 #[derive(Clone, Debug)]
@@ -116,7 +116,7 @@ impl Visit for Fields {
 }
 
 /// Returns the name in a logged node ID such as `n1#00af`. Any other text is returned unchanged.
-pub(crate) fn without_instance(peer: &str) -> &str {
+fn without_instance(peer: &str) -> &str {
     name_of_id(peer).unwrap_or(peer)
 }
 

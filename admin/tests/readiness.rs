@@ -4,14 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
-use actix::{Actor, Context, Handler, Message};
-use actix_memberlist::internal::{LibraryHandlers, schedule_metrics};
-use actix_memberlist::{Cluster, Config, PeerMessage, ReadinessCheck};
+use actix_memberlist::internal::schedule_metrics;
+use actix_memberlist::{Cluster, Config, ReadinessCheck};
 use actix_memberlist_admin::{Access, Admin};
 use actix_web::test::TestRequest;
 use memberlist_tests::members::with_cluster;
 use memberlist_tests::{World, paused, secs, seed};
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -172,41 +170,15 @@ fn check_that_panics_stops_neither_the_metrics_nor_the_reports() {
     });
 }
 
-#[derive(Message, PeerMessage, Serialize, Deserialize)]
-#[rtype(result = "String")]
-#[peer_message(kind = "memberlist.report/1", lane = Urgent)]
-struct AskReport;
-
-/// Reports like a stopping replica of version 0.1.4.
-struct ReleasedReporter;
-
-impl Actor for ReleasedReporter {
-    type Context = Context<Self>;
-}
-
-impl Handler<AskReport> for ReleasedReporter {
-    type Result = String;
-
-    fn handle(&mut self, _: AskReport, _: &mut Context<Self>) -> String {
-        json!({ "version": "0.1.4", "no_work": "shutting down" }).to_string()
-    }
-}
-
 #[test]
-fn members_that_report_no_probe_are_unready_only_with_evidence() {
-    with_cluster(1, Config::lan(), 3, async |world| {
+fn member_without_admin_routes_is_unready_only_if_it_is_drained() {
+    with_cluster(1, Config::lan(), 2, async |world| {
         let admin = Admin::new(&world.nodes[0]).unwrap();
-        LibraryHandlers(&world.nodes[1])
-            .serve::<AskReport>(ReleasedReporter.start().recipient())
-            .unwrap()
-            .detach();
         drain(&admin, true).await;
-        let hints = ["hint n000: not ready (drained)", "hint n001: not ready (shutting down)"];
-        assert_eq!(diagnosis(&admin).await, hints);
+        assert_eq!(diagnosis(&admin).await, ["hint n000: not ready (drained)"]);
 
-        world.nodes[2].set_tags([("drain".into(), "true".into())].into()).await.unwrap();
+        world.nodes[1].set_tags([("drain".into(), "true".into())].into()).await.unwrap();
         sleep(secs(5)).await;
-        let expected = "critical no replica is ready: n000, n002 (drained); n001 (shutting down)";
-        assert_eq!(diagnosis(&admin).await, [expected]);
+        assert_eq!(diagnosis(&admin).await, ["critical no replica is ready: n000, n001 (drained)"]);
     });
 }

@@ -188,32 +188,21 @@ tests:
               runbook: memberlist why n3
     promql_expr_test: [*one_alert, *is_over]
 
-  - name: blocked UDP, with both spellings of the counter name
+  - name: UDP that is blocked on one node
     interval: 1m
     input_series:
-      - { series: 'memberlist_udp_lost_total{job="m", instance="h1"}', values: "0x4 0+33x9 330x30" }
-      - { series: 'memberlist_udp_lost_total{job="m", instance="h2"}', values: "0x4 0+33x9 330x30" }
-      - { series: 'memberlist_udp_lost_total{job="m", instance="h3"}', values: "0x4 0+60x9 600x30" }
-      - { series: 'memberlist_probe_seconds_count{job="m", instance="h1"}', values: "0+60x50" }
-      - { series: 'memberlist_probe_seconds_count{job="m", instance="h2"}', values: "0+60x50" }
-      - { series: 'memberlist_probe_seconds_count{job="m", instance="h3"}', values: "0+60x50" }
-      - { series: 'memberlist_udp_lost{job="x", instance="h4"}', values: "0x4 0+120x9 1200x30" }
-      - { series: 'memberlist_udp_lost{job="x", instance="h5"}', values: "0x30" }
-      - { series: 'memberlist_probe_seconds_count{job="x", instance="h4"}', values: "0+60x50" }
-      - { series: 'memberlist_probe_seconds_count{job="x", instance="h5"}', values: "0+60x50" }
+      - { series: 'memberlist_udp_fallback{job="m", instance="h1"}', values: "0x40" }
+      - { series: 'memberlist_udp_fallback{job="m", instance="h2"}', values: "0x40" }
+      - { series: 'memberlist_udp_fallback{job="m", instance="h3"}', values: "0x4 1x9 0x30" }
     alert_rule_test:
       - eval_time: 9m
         alertname: MemberlistUdpBlocked
         exp_alerts:
           - exp_labels: { severity: warning, job: m, instance: h3 }
             exp_annotations:
-              summary: h3 reaches 100% of the members only over TCP
+              summary: h3 reaches its peers only over TCP
               runbook: memberlist doctor, then open UDP between the hosts in both directions
-          - exp_labels: { severity: warning, job: x, instance: h4 }
-            exp_annotations:
-              summary: h4 reaches 100% of the members only over TCP
-              runbook: memberlist doctor, then open UDP between the hosts in both directions
-    promql_expr_test: [*is_over]
+    promql_expr_test: [*one_alert, *is_over]
 
   - name: a second node with a member's name
     interval: 1m
@@ -617,7 +606,7 @@ tests:
       - { eval_time: 70m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})', exp_samples: [{ labels: '{alertname="MemberlistNoReadyReplica"}', value: 1 }] }
       - { eval_time: 75m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})', exp_samples: [] }
 
-  - name: a replica stays unready beside a replica of version 0.1.4, which has no gauge
+  - name: a replica stays unready beside a replica that has no gauge
     interval: 1m
     input_series:
       - { series: 'memberlist_member_state{job="m", instance="h1", state="joined", member="n1"}', values: "1x90" }

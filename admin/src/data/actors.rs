@@ -18,7 +18,7 @@ use super::survey::{Status, Survey, local_name, survey};
 /// prefix.
 const JOB_PREFIX: &str = "job/";
 
-/// The keys are spread evenly over this many slots, in every release.
+/// The keys are spread evenly over this many slots.
 const SLOTS: u64 = 1024;
 
 /// Timeout for deleting a state. It is long enough for a key to move after a crash, and shorter than the CLI's timeout.
@@ -87,9 +87,8 @@ impl ClusterData {
     pub async fn actors(&self) -> Survey<ActorStatus> {
         let mut groups = survey::<ActorStatus>(&self.node).await;
         for group in &mut groups.items {
-            // Hosts of version 0.1.4 report only `lost_slots`. It counts a slot again for each loss, so it can exceed
-            // the number of slots.
-            let slots = group.maybe_lost_slots.max(group.lost_slots).min(SLOTS);
+            // During a move, two hosts can count the same slot.
+            let slots = group.maybe_lost_slots.min(SLOTS);
             group.percent_maybe_lost = (100 * slots).div_ceil(SLOTS);
         }
         groups
@@ -129,7 +128,7 @@ impl ClusterData {
 fn deletion_error(error: KeyedError) -> DataError {
     match error {
         KeyedError::Never(NotHandled::NoHandler { node, .. }) => DataError::Refused(format!(
-            "nothing was deleted: {} hosts these actors without `keep_state`, or runs version 0.1.4 or earlier",
+            "nothing was deleted: {} hosts these actors without `keep_state`",
             node.name()
         )),
         KeyedError::Never(reason) => DataError::Refused(format!("nothing was deleted: {reason}")),

@@ -21,8 +21,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 pub struct Survey<T> {
     /// The maps, jobs, groups of actors or topics.
     pub items: Vec<T>,
-    /// The members that did not respond. They are unresponsive, have no admin routes, or run version 0.1.3 or older. A
-    /// survey waits 4 s for each response.
+    /// The members that did not respond. They are unresponsive, or have no admin routes. A survey waits 4 s for each
+    /// response.
     pub missing: Vec<String>,
     /// The number of members that were not asked, because a survey covers at most 256 peers.
     pub unasked: usize,

@@ -60,7 +60,7 @@ struct Causes<'a> {
 impl<'a> Causes<'a> {
     fn new(findings: &'a [Located]) -> Self {
         let mut by_member = BTreeMap::<_, BTreeMap<_, _>>::new();
-        let harmful = findings.iter().enumerate().filter(|(_, located)| !located.finding.is_harmless);
+        let harmful = findings.iter().enumerate().filter(|(_, located)| !located.finding.is_harmless());
         for (index, located) in harmful {
             // A fault of the whole network and a failed join also affect the members that they involve.
             let Finding { about, involves, .. } = &located.finding;

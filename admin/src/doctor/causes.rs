@@ -31,7 +31,7 @@ pub(super) struct Cause {
     /// The age of the oldest finding.
     pub(super) seconds: Option<u64>,
     pub(super) advice: String,
-    /// The node of the finding that represents the cause. The CLI of version 0.1.2 prints `at` and `text`.
+    /// The node of the finding that represents the cause.
     at: String,
     text: String,
     /// The findings that follow from this cause, most severe first.
@@ -84,7 +84,7 @@ impl Cause {
             at: node.clone(),
             text: mention_other_nodes(text, &nodes[1..]),
             symptoms: symptoms.into_iter().take(MAX_SYMPTOMS).map(Self::into_symptom).collect(),
-            is_harmless: finding.is_harmless,
+            is_harmless: finding.is_harmless(),
         }
     }
 

@@ -159,7 +159,7 @@ fn describe_keys(minority: &Group<'_>, majority: &Group<'_>) -> Finding {
         )
     };
     let can_communicate = minority.accepts_key_of(majority) && majority.accepts_key_of(minority);
-    Finding { is_harmless: can_communicate, ..finding(Kind::Keys, text) }
+    finding(Kind::Keys, text).with_effect(!can_communicate)
 }
 
 fn format_primary_key(keys: &[String]) -> String {
@@ -189,7 +189,7 @@ fn describe_clocks(minority: &Group<'_>, majority: &Group<'_>) -> Finding {
     let subject = names_with_verb(&minority.names, "has a clock that is", "have clocks that are");
     let direction = if minority_time < majority_time { "behind" } else { "ahead of" };
     let text = format!("{subject} {rounded_seconds} s {direction} {}", list_names(&majority.names));
-    Finding { is_harmless: skew_millis <= TOLERATED_CLOCK_SKEW, ..finding(Kind::Clock, text) }
+    finding(Kind::Clock, text).with_effect(skew_millis > TOLERATED_CLOCK_SKEW)
 }
 
 #[cfg(test)]
@@ -258,7 +258,8 @@ mod tests {
     #[test]
     fn clock_is_harmless_up_to_an_hour() {
         let usual = report(&[], "", 10);
-        let is_harmless = |skew: u64| compare(&[&report(&[], "", 10 + skew), &usual, &usual])[0].is_harmless;
+        let is_harmless =
+            |skew: u64| compare(&[&report(&[], "", 10 + skew), &usual, &usual])[0].is_harmless();
         assert_eq!([3600, 3601].map(is_harmless), [true, false]);
     }
 

@@ -11,15 +11,10 @@ pub(crate) use super::kind::Kind;
 /// Maximum number of names listed in one finding.
 pub(super) const MAX_NAMES: usize = 5;
 
-/// The start of the finding that stands for the omitted findings of its kind, in all releases.
-const REMAINDER: &str = "the same applies to";
-
 /// The end of a finding that blames both sides.
 pub(super) const UNKNOWN_SIDE: &str = "; the side at fault is unknown";
 
 /// A problem that needs an operator's attention.
-///
-/// Versions up to 0.1.2 know only `about` and `text`, and drop the other fields when they pass a report on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Finding {
     /// The category of the problem.
@@ -48,9 +43,9 @@ pub(crate) struct Finding {
     /// The members that observed the problem, if the queried node derived the finding from their reports.
     #[serde(skip)]
     pub(crate) reporters: Vec<String>,
-    /// Whether the problem has no effect yet, so that it cannot be the cause of another. The queried node decides that.
-    #[serde(skip)]
-    pub(crate) is_harmless: bool,
+    /// Whether the problem has an effect already. `None` leaves that to its kind; see [`Self::is_harmless`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) has_effect: Option<bool>,
 }
 
 /// Details of an overdue job. When several nodes report the same job, `doctor` uses these details to decide
@@ -113,7 +108,7 @@ pub(super) fn finding(kind: Kind, text: impl Into<String>) -> Finding {
         job: None,
         refused_type: None,
         reporters: Vec::new(),
-        is_harmless: false,
+        has_effect: None,
     }
 }
 
@@ -141,6 +136,18 @@ impl Finding {
 
     pub(super) fn with_advice(self, advice: impl Into<String>) -> Self {
         Self { advice: Some(advice.into()), ..self }
+    }
+
+    pub(super) fn with_effect(self, has_effect: bool) -> Self {
+        Self { has_effect: Some(has_effect), ..self }
+    }
+
+    /// Returns whether the problem has no effect yet, so that it cannot be the cause of another.
+    pub(super) fn is_harmless(&self) -> bool {
+        match self.has_effect {
+            Some(has_effect) => !has_effect,
+            None => matches!(self.about, Kind::Certificate | Kind::NoSeeds | Kind::MapTtl),
+        }
     }
 
     pub(super) fn located_at(self, node: &str) -> Located {
@@ -197,27 +204,18 @@ pub(super) fn check_each<T>(
 }
 
 /// Keeps the first `MAX_NAMES` findings. Any remaining findings are replaced by a single finding that states
-/// how many were omitted.
+/// how many were omitted. That finding concerns the same peers and the same job as the first omitted finding.
 pub(super) fn first_few(findings: impl Iterator<Item = Finding>) -> Vec<Finding> {
     let mut remaining = findings.fuse();
     let mut kept: Vec<_> = remaining.by_ref().take(MAX_NAMES).collect();
 
     if let Some(first_omitted) = remaining.next() {
         let omitted_count = 1 + remaining.count();
-        let text = format!("{REMAINDER} {omitted_count} more; see `memberlist metrics`");
-        kept.push(finding(first_omitted.about, text));
+        let text = format!("the same applies to {omitted_count} more; see `memberlist metrics`");
+        let Finding { about, involves, job, .. } = first_omitted;
+        kept.push(Finding { involves, job, ..finding(about, text) });
     }
     kept
-}
-
-/// Lets each finding that stands for omitted ones concern the same peers and the same job as the finding before it.
-pub(super) fn complete_remainders(findings: &mut [Finding]) {
-    for index in 1..findings.len() {
-        if findings[index].text.starts_with(REMAINDER) {
-            let Finding { involves, job, .. } = findings[index - 1].clone();
-            findings[index] = Finding { involves, job, ..findings[index].clone() };
-        }
-    }
 }
 
 /// Formats the first few names as a list, followed by "and N more" if any are omitted.
@@ -240,21 +238,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn released_versions_can_read_a_finding_with_details() {
-        /// The `Finding` type as defined in versions 0.1.1 and 0.1.2.
-        #[derive(Deserialize)]
-        struct Released {
-            about: String,
-            text: String,
-        }
+    fn finding_for_the_omitted_findings_concerns_their_peers_and_job() {
         let job = Some(OverdueJob { name: "billing".to_owned(), has_failures: true });
-        let sent = Finding {
-            job,
-            ..finding(Kind::JobOverdue, "x").blaming(&["n1"]).with_age(Duration::from_secs(7))
-        };
-        let serialized = serde_json::to_string(&sent).unwrap();
-        let Released { about, text } = serde_json::from_str(&serialized).unwrap();
-        assert_eq!((&*about, &*text), ("job_overdue", "x"));
-        assert_eq!(serde_json::from_str::<Finding>(&serialized).unwrap(), sent);
+        let overdue = Finding { job, ..finding(Kind::JobOverdue, "late").involving(&["n3"]) };
+        let kept = first_few(std::iter::repeat_n(overdue.clone(), MAX_NAMES + 2));
+
+        let text = "the same applies to 2 more; see `memberlist metrics`".to_owned();
+        assert_eq!(kept[MAX_NAMES..], [Finding { text, ..overdue }]);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use actix_memberlist::internal::{
     JoinHealth, START_PERIOD, can_connect, is_new, join_health, source_problems,
@@ -246,7 +246,8 @@ fn feature_findings(admin: &AdminState) -> Vec<Finding> {
         findings.extend(warnings::findings(&recent_warnings, has_fallen_back, &view));
     }
     if let Some(warning) = node.certificate_warning() {
-        findings.push(finding(Kind::Certificate, warning));
+        let has_expired = metrics.certificate_expiry.is_some_and(|expiry| expiry < SystemTime::now());
+        findings.push(finding(Kind::Certificate, warning).with_effect(has_expired));
     }
     findings
 }

@@ -1,7 +1,6 @@
 //! Findings about messages that are refused because two nodes have different versions of their type.
 //!
-//! Both the sender and the receiver report a mismatch, because either node may lack the admin routes or run
-//! an older version of this library.
+//! Both the sender and the receiver report a mismatch, because either node may lack the admin routes.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -104,19 +104,14 @@ fn unready_members<'v>(view: &'v View, reports: &ReportsByName<'_>) -> Vec<Unrea
     unready
 }
 
-/// Returns the result of a member's probe. The result is inferred if the member reports none, because it runs an
-/// older version or has no admin routes.
+/// Returns the result of a member's probe. If the member reports none, only its tags can show that it is drained.
 fn probe_of(member: &Member, report: Option<&Report>) -> ProbeReport {
     if let Some(Report { probe: Some(probe), .. }) = report {
         return probe.clone();
     }
 
-    let reason = if member.tags().contains_key(DRAIN_TAG) {
-        Some(DRAINED.to_owned())
-    } else {
-        report.and_then(|report| report.no_work.clone())
-    };
-    ProbeReport { unready: reason, ..ProbeReport::default() }
+    let is_drained = member.tags().contains_key(DRAIN_TAG);
+    ProbeReport { unready: is_drained.then(|| DRAINED.to_owned()), ..ProbeReport::default() }
 }
 
 /// Returns the members that are isolated or cannot join, according to the findings.

@@ -181,7 +181,7 @@ fn default_rollout_secs() -> u64 {
     DEFAULT_ROLLOUT_SECS
 }
 
-/// The query of a rollout. Older nodes ignore the query, but would reject an unknown field in the body.
+/// The query of a rollout.
 #[derive(Deserialize)]
 pub(super) struct RolloutOptions {
     /// Whether to start even if a member would revert the change when it restarts.

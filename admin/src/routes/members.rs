@@ -78,9 +78,7 @@ fn add_reported_fields(member: &mut Value, reports: &Reports) {
     let Some(name) = member["name"].as_str() else { return };
     let Some(Ok(report)) = reports.get(name) else { return };
 
-    if let Some(version) = &report.version {
-        member["version"] = version.as_str().into();
-    }
+    member["version"] = json!(report.version);
     member["tls"] = json!(report.tls);
     if let Some(reason) = &report.no_work {
         member["no_work"] = reason.as_str().into();
@@ -209,14 +207,14 @@ fn member_json(
     object["loss"] = json!(stats.map(|stats| (stats.loss * 100.0).round() / 100.0));
 
     let history = admin.node.why(name);
-    // The versions of a member that died before this node restarted are not stored. Such a member has no history.
+    // The wire version of a member that died before this node restarted is not stored. Such a member has no history.
     let has_versions = member.state != MemberState::Dead || history.is_some();
-    object["version"] = if has_versions { json!(version::release_of(view, member)) } else { Value::Null };
     object["wire_version"] =
         if has_versions { json!(version::max_wire_version(view, member)) } else { Value::Null };
 
-    // The TLS mode of a peer is known only from its report, which `add_reported_fields` adds.
+    // The release and the TLS mode of a peer are known only from its report, which `add_reported_fields` adds.
     let is_local = member.id == view.local().id;
+    object["version"] = if is_local { json!(version::local_release()) } else { Value::Null };
     object["tls"] = if is_local { json!(admin.node.tls_mode()) } else { Value::Null };
 
     object["accusations_lately"] = history.as_ref().map_or(0, count_recent_accusations).into();

@@ -34,7 +34,7 @@ pub(crate) fn ignore_if_empty(option: Arg) -> Arg {
     if option.get_env().is_some_and(counts_as_unset) { option.env(None) } else { option }
 }
 
-/// Logs the likely mistakes. They are not errors, because earlier releases started with them.
+/// Logs the likely mistakes. They are not errors, because the agent can run with them.
 pub(crate) fn warn_about_mistakes() {
     for (name, value) in vars_os() {
         let variable = &*name.to_string_lossy();

@@ -4,7 +4,6 @@ use serde_json::{Value, json};
 
 use super::super::causes::merge;
 use super::super::refusals;
-use super::super::released::upgrade;
 use super::*;
 
 /// Returns the JSON of the causes in a cluster whose live members are `n1` to `n6`.
@@ -73,16 +72,14 @@ fn finding_that_cannot_cause_the_symptom_is_reported_beside_it() {
 
 #[test]
 fn certificate_is_a_cause_only_while_peers_reject_it() {
-    let beside_odd_copy =
-        |text| verdicts(odd_copy().into_iter().chain([("n3", released("certificate", text))]));
-    assert_eq!(
-        beside_odd_copy("this node's certificate expired 1m ago, so peers reject it"),
-        ["certificate n3 +2"]
-    );
-    assert_eq!(
-        beside_odd_copy("this node's certificate expires in 2 days"),
-        ["map_differs n3 +2", "certificate n3 +0"]
-    );
+    let beside_odd_copy = |has_effect: Value| {
+        let reported = json!({ "about": "certificate", "text": "", "has_effect": has_effect });
+        verdicts(odd_copy().into_iter().chain([("n3", serde_json::from_value(reported).unwrap())]))
+    };
+    assert_eq!(beside_odd_copy(true.into()), ["certificate n3 +2"]);
+    for has_effect in [false.into(), Value::Null] {
+        assert_eq!(beside_odd_copy(has_effect), ["map_differs n3 +2", "certificate n3 +0"]);
+    }
 }
 
 #[test]
@@ -159,21 +156,16 @@ fn remaining(findings: impl IntoIterator<Item = (&'static str, Finding)>) -> Vec
         .collect()
 }
 
-/// Returns a finding as version 0.1.2 reports it.
-fn released(about: &str, text: &str) -> Finding {
-    upgrade(serde_json::from_value(json!({ "about": about, "text": text })).unwrap())
-}
-
 #[test]
-fn symptoms_are_recognized_also_in_the_reports_of_0_1_2() {
+fn only_causes_and_unexplained_findings_remain() {
     let found = remaining([
-        ("n2", released("log", "another trouble member=n11")),
-        ("n1", released("health", "its score is 5")),
-        ("n2", released("log", "no answer member=n1#00af")),
+        ("n2", finding(Kind::Log, "another trouble").involving(&["n11"])),
+        ("n1", finding(Kind::Health, "")),
+        ("n2", finding(Kind::Log, "no answer").involving(&["n1"])),
         ("n2", finding(Kind::Label, "")),
-        ("n1", released("paused", "stood still for 10 s, 5 s ago")),
+        ("n1", finding(Kind::Paused, "")),
         ("n1", finding(Kind::Loss, "").blaming(&["n1"])),
-        ("n3", released("udp", "3 times in the last minute a member answered over TCP alone")),
+        ("n3", finding(Kind::Udp, "")),
         ("n2", finding(Kind::Dead, "").blaming(&["n7"])),
         ("n2", finding(Kind::Silent, "").blaming(&["n1"])),
         ("n3", finding(Kind::Views, "does not know n7").involving(&["n7"])),
@@ -222,7 +214,7 @@ fn refused_address_is_dropped_if_another_node_knows_its_name() {
 }
 
 #[test]
-fn kinds_are_sorted_as_in_0_1_2_with_unknown_kinds_in_the_middle() {
+fn kinds_are_sorted_by_severity_with_unknown_kinds_in_the_middle() {
     let order = "alone cut dead unreachable join reach loss probation disk_slow health clock log";
     let node = |about| match about {
         "health" | "log" => "n2",
@@ -230,7 +222,8 @@ fn kinds_are_sorted_as_in_0_1_2_with_unknown_kinds_in_the_middle() {
         "dead" | "unreachable" => "n4",
         _ => "n1",
     };
-    let reversed = order.rsplit(' ').map(|about| (node(about), released(about, "")));
+    let kind = |about: &str| serde_json::from_value(about.into()).unwrap();
+    let reversed = order.rsplit(' ').map(|about| (node(about), finding(kind(about), "")));
     let expected: Vec<_> = order.split(' ').map(|about| format!("{about} {}", node(about))).collect();
     assert_eq!(remaining(reversed), expected);
 }

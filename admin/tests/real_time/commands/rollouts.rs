@@ -23,14 +23,12 @@ fn members_shows_the_version_of_each_member() {
         let builder = |name: &str| Cluster::builder(name).bind_addr("127.0.0.1:0");
         let node = builder("a").start().await.unwrap();
         let mut peers = Vec::new();
-        for peer in
-            [builder("b"), builder("c").max_wire_version(3), builder("d").max_wire_version(2), builder("e")]
-        {
+        for peer in [builder("b"), builder("c")] {
             let peer = peer.start().await.unwrap();
             peer.join(&[&node.view().local().addr.to_string()]).await.unwrap();
             peers.push(peer);
         }
-        assert_eq!(node.ready(Until::Members(5), WAIT_LIMIT).await, Ok(true));
+        assert_eq!(node.ready(Until::Members(3), WAIT_LIMIT).await, Ok(true));
         // Only `b` has admin routes, and can report its version.
         let admin = Admin::new(&peers[0]).unwrap();
         (node, (peers, admin))
@@ -38,28 +36,27 @@ fn members_shows_the_version_of_each_member() {
     let info = command(addr, TOKEN, &["--json", "info"]).1;
     let info: serde_json::Value = serde_json::from_str(&info).unwrap();
     let own = info["version"].as_str().unwrap();
-    assert!(own.starts_with(env!("CARGO_PKG_VERSION")) && own != "0.1.2", "{own}");
+    assert!(own.starts_with(env!("CARGO_PKG_VERSION")), "{own}");
     let (code, printed) = command(addr, TOKEN, &["members"]);
     assert_eq!(code, 0);
-    assert_eq!(column(&printed, "VERSION"), [own, own, "0.1.2", "0.1.1", "-"], "{printed}");
-    let summary = format!("\nversions differ: 0.1.1 on 1, 0.1.2 on 1, {own} on 2, unknown on 1\n");
-    assert!(printed.ends_with(&summary) && !printed.contains("TLS"), "{printed}");
+    assert_eq!(column(&printed, "VERSION"), [own, own, "-"], "{printed}");
+    assert!(!printed.contains("versions differ") && !printed.contains("TLS"), "{printed}");
 }
 
 #[test]
-fn hashicorp_protocol_versions_are_not_shown_as_releases() {
+fn hashicorp_protocol_versions_are_not_shown_as_wire_versions() {
     let addr = serve_node(async || {
         let config = || Config { wire: Wire::HashiCorp, ..patient() };
         let builder = |name: &str| Cluster::builder(name).config(config()).bind_addr("127.0.0.1:0");
         let node = builder("a").start().await.unwrap();
-        let peer = builder("b").max_wire_version(3).start().await.unwrap();
+        let peer = builder("b").start().await.unwrap();
         node.join(&[&peer.view().local().addr.to_string()]).await.unwrap();
         assert_eq!(node.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
         (node, peer)
     });
-    let printed = command(addr, TOKEN, &["members"]).1;
-    assert_eq!(column(&printed, "VERSION")[1], "-", "{printed}");
-    assert!(!printed.contains("versions differ"), "{printed}");
+    let printed = command(addr, TOKEN, &["--json", "members"]).1;
+    let response: serde_json::Value = serde_json::from_str(&printed).unwrap();
+    assert_eq!(response["members"][1].get("wire_version"), Some(&serde_json::Value::Null), "{printed}");
 }
 
 #[test]

@@ -184,8 +184,6 @@ fn describe_lost_states(group: &Value) -> String {
     let lost_count = &group["lost_states"];
     let maybe_lost = match group["percent_maybe_lost"].as_u64() {
         Some(percent @ 1..) => format!("up to {percent} % of the keys"),
-        // A node of version 0.1.4 reports no percentage, but a number of slots, which are groups of keys.
-        None if group["lost_slots"] != 0 => format!("the keys in {} of 1,024 slots", group["lost_slots"]),
         _ => return lost_count.to_string(),
     };
     if *lost_count == 0 { maybe_lost } else { format!("{lost_count}, and {maybe_lost}") }
@@ -240,14 +238,13 @@ mod tests {
 
     #[test]
     fn lost_slots_are_shown_as_a_share_of_the_keys() {
-        for (states, slots, percent, expected) in [
-            (0, 0, Some(0), "0"),
-            (3, 0, None, "3"),
-            (0, 105, Some(11), "up to 11 % of the keys"),
-            (3, 0, Some(1), "3, and up to 1 % of the keys"),
-            (0, 105, None, "the keys in 105 of 1,024 slots"),
+        for (states, percent, expected) in [
+            (0, 0, "0"),
+            (3, 0, "3"),
+            (0, 11, "up to 11 % of the keys"),
+            (3, 1, "3, and up to 1 % of the keys"),
         ] {
-            let group = json!({ "lost_states": states, "lost_slots": slots, "percent_maybe_lost": percent });
+            let group = json!({ "lost_states": states, "percent_maybe_lost": percent });
             assert_eq!(describe_lost_states(&group), expected);
         }
     }

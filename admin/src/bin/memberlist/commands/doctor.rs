@@ -5,9 +5,7 @@
 use serde_json::Value;
 
 use crate::client::Client;
-use crate::output::{
-    Failure, format_names, format_table, items, optional_text, print_object, short_duration, text,
-};
+use crate::output::{Failure, format_names, format_table, items, print_object, short_duration, text};
 
 /// Maximum number of reporters that are printed by name.
 const MAX_REPORTERS: u64 = 5;
@@ -77,16 +75,7 @@ pub(super) fn out_of_service(diagnosis: &Value) -> Vec<String> {
 
 /// Returns the description of a finding, which starts with the members at fault.
 pub(super) fn summary(finding: &Value) -> String {
-    if let Some(summary) = optional_text(&finding["summary"]) {
-        return summary;
-    }
-
-    // Version 0.1.2 sends no summary, and only some of its texts name the members at fault.
-    let description = text(&finding["text"]);
-    match finding["about"].as_str() {
-        Some("cut" | "dead" | "unreachable" | "probation" | "silent") => description,
-        _ => format!("{}: {description}", text(&finding["at"])),
-    }
+    text(&finding["summary"])
 }
 
 /// Returns when a finding began and which members reported it. The result is empty if the node sends neither.
@@ -136,11 +125,5 @@ mod tests {
         };
         assert_eq!(printed(3), format!("clock  n3 is ahead{}", "\n       - n1: slow".repeat(3)));
         assert_eq!(printed(4), printed(3) + "\n       - further symptoms are in the output of --json");
-    }
-
-    #[test]
-    fn findings_of_an_agent_of_version_0_1_2_are_printed() {
-        let lossy = json!({ "about": "loss", "at": "n5", "text": "loses 19 % of pings" });
-        assert_eq!(describe(&json!({ "findings": [lossy] })), "loss  n5: loses 19 % of pings");
     }
 }

@@ -127,9 +127,7 @@ pub(super) async fn run(node: &Client, Maps { name, action }: Maps, is_json: boo
         Action::Import { file, replace, dry_run } => {
             let bytes =
                 read_import(&file).map_err(|error| Failure::usage(format!("{}: {error}", file.display())))?;
-            // A node of version 0.1.4 refuses this parameter, so it never mistakes a dry run for an import.
-            let dry_run = if dry_run { "&dry_run=true" } else { "" };
-            let path = format!("{map_path}/import?replace={replace}{dry_run}");
+            let path = format!("{map_path}/import?replace={replace}&dry_run={dry_run}");
             let response = node.post_bytes(&path, bytes.into()).await?;
             print_object(&response, is_json, describe_change)
         }

@@ -97,7 +97,7 @@ fn natural_order(name: &str) -> (String, usize) {
 /// Returns the last cell of a member's row: its tags, why it gets no work, and why it is suspected or dead. A note
 /// about flapping replaces all of these.
 fn tags_and_notes(member: &Value) -> String {
-    if let Some(note) = flapping_note(member) {
+    if let Some(note) = optional_text(&member["flapping"]) {
         return note;
     }
 
@@ -153,11 +153,6 @@ fn tls_mode(member: &Value) -> Option<String> {
     optional_text(&member["tls"])
 }
 
-/// Describes a member that keeps failing and recovering. Versions up to 0.1.2 report only members on probation.
-fn flapping_note(member: &Value) -> Option<String> {
-    optional_text(&member["flapping"]).or_else(|| optional_text(&member["probation"]))
-}
-
 /// Returns a property of a member, or `None` if the property is unknown.
 type Property = fn(&Value) -> Option<String>;
 
@@ -184,7 +179,7 @@ impl Tally {
         self.counts.len() > 1
     }
 
-    /// Lists the counts, as in `0.1.1 on 2, 0.1.2 on 3`.
+    /// Lists the counts, as in `0.2.0 on 2, 0.2.1 on 3`.
     fn describe(&self) -> String {
         let mut parts: Vec<_> =
             self.counts.iter().map(|(value, count)| format!("{value} on {count}")).collect();
@@ -221,7 +216,7 @@ pub(super) fn describe_agreement(views: &Value) -> String {
 pub(super) fn describe_suspicions(name: &str, response: &Value) -> String {
     let member = &response["member"];
     let mut details = Vec::new();
-    if let Some(note) = flapping_note(member) {
+    if let Some(note) = optional_text(&member["flapping"]) {
         details.push(format!("the member is {note}"));
     }
     if let Some(disagreement) = describe_disagreement(&response["seen_as"]) {
@@ -233,8 +228,9 @@ pub(super) fn describe_suspicions(name: &str, response: &Value) -> String {
     }
 
     // The history does not record that a member has returned, so the output would end with its death or its leave.
-    let was_gone =
-        details.last().is_some_and(|line| line.contains("declared dead") || line.contains("has left"));
+    let last_outcome =
+        items(&response["accusations"]).last().and_then(|last| last["outcome"]["kind"].as_str());
+    let was_gone = matches!(last_outcome, Some("dead" | "left"));
     if was_gone && member["state"] == "alive" {
         let age = short_duration(&member["seconds_in_state"]);
         details.push(format!("{age} ago  the member is alive again"));
@@ -301,22 +297,38 @@ mod tests {
         let response = json!({
             "members": [
                 { "name": "n1", "addr": "10.0.0.1:7946", "state": "alive", "seconds_in_state": 90_061.5, "rtt_ms": 0.31,
-                  "tags": { "role": "web" }, "version": "0.1.2" },
+                  "tags": { "role": "web" }, "version": "0.2.0" },
                 { "name": "n4", "addr": "10.0.0.4:7946", "state": "dead", "seconds_in_state": 130, "rtt_ms": null, "tags": {},
                   "why": why },
                 { "name": "n5", "addr": "10.0.0.5:7946", "state": "suspect", "unreachable": true, "seconds_in_state": 1,
-                  "rtt_ms": 0.2, "tags": {}, "wire_version": 4 },
+                  "rtt_ms": 0.2, "tags": {}, "wire_version": 6 },
             ],
             "views": { "agree": ["n1", "n2"], "differ": [], "unknown": [] },
         });
         assert_eq!(
             describe_members(&response),
             "NAME  ADDRESS        STATE        FOR     RTT     VERSION  TAGS\n\
-             n1    10.0.0.1:7946  alive        1d 1h   0.3 ms  0.1.2    role=web\n\
+             n1    10.0.0.1:7946  alive        1d 1h   0.3 ms  0.2.0    role=web\n\
              n4    10.0.0.4:7946  dead         2m 10s  -       -        no answer; detected by n3, n5\n\
              n5    10.0.0.5:7946  unreachable  1s      0.2 ms  -\n\
              1 alive, 1 unreachable, 1 dead; 2 nodes agree"
         );
+    }
+
+    #[test]
+    fn summary_counts_the_releases_or_else_the_wire_versions() {
+        let last_line = |versions: [Option<&str>; 3]| {
+            let members = versions.into_iter().zip([6, 6, 7]).map(|(version, wire_version)| {
+                json!({ "state": "alive", "version": version, "wire_version": wire_version })
+            });
+            let printed = describe_members(&json!({ "members": Vec::from_iter(members) }));
+            printed.lines().last().unwrap().to_owned()
+        };
+        assert_eq!(
+            last_line([Some("0.2.0"), None, Some("0.3.0")]),
+            "versions differ: 0.2.0 on 1, 0.3.0 on 1, unknown on 1"
+        );
+        assert_eq!(last_line([Some("0.2.0"), None, None]), "wire versions differ: 6 on 2, 7 on 1");
     }
 
     #[test]

@@ -141,13 +141,11 @@ mod tests {
     #[test]
     fn status_is_the_worst_finding_or_that_all_is_well() {
         assert_eq!(worst_finding(&json!({ "findings": [] })), None);
-        let dead = json!({ "about": "dead", "at": "n1", "text": "n3 at 10.0.0.3:7946, dead for 12s" });
+        let dead = json!({ "about": "dead", "summary": "n3 at 10.0.0.3:7946, dead for 12s" });
         let one = json!({ "findings": [dead] });
         assert_eq!(worst_finding(&one).as_deref(), Some("n3 at 10.0.0.3:7946, dead for 12s"));
-        let lossy = json!({ "findings": [{ "about": "loss", "at": "n5", "text": "loses 19 % of pings" }] });
-        assert_eq!(worst_finding(&lossy).as_deref(), Some("n5: loses 19 % of pings"));
-        let typed = json!({ "findings": [{ "about": "dead", "summary": "n3 is dead", "seconds": 12 }] });
-        assert_eq!(worst_finding(&typed).as_deref(), Some("n3 is dead; began 12s ago"));
+        let aged = json!({ "findings": [{ "about": "dead", "summary": "n3 is dead", "seconds": 12 }] });
+        assert_eq!(worst_finding(&aged).as_deref(), Some("n3 is dead; began 12s ago"));
         let several = json!({ "findings": [dead, dead, dead] });
         assert!(
             worst_finding(&several).unwrap().ends_with("dead for 12s (and 2 more; run `memberlist doctor`)")
