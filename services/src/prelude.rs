@@ -13,11 +13,7 @@ pub use crate::rate_limit::{ClientAddress, RateLimiter, RateLimiterError};
 #[cfg(feature = "actix-session-0_12")]
 #[doc(no_inline)]
 pub use crate::session::ClusterSessionMiddleware;
-#[cfg(any(
-    feature = "actix-session-0_11",
-    feature = "actix-session-0_12",
-    feature = "tower-sessions-0_15"
-))]
+#[cfg(any(feature = "actix-session-0_12", feature = "tower-sessions-0_15"))]
 #[doc(no_inline)]
 pub use crate::session::{ClusterSessionStore, SessionError, SessionOptions};
 #[doc(no_inline)]

@@ -1,10 +1,11 @@
-//! The methods of the `SessionStore` trait of `actix-session`, for all versions of that crate.
+//! The methods of the `SessionStore` trait of `actix-session`.
 //!
 //! `actix-session` renews a session with a `delete` that a `save` follows. The store's [`Caller`] decides how the
 //! adapter tells such a renewal from a logout.
 
 use std::time::Duration;
 
+use actix_session::storage::{LoadError, SaveError, SessionKey, SessionStore, UpdateError};
 use actix_web::cookie::time::Duration as Ttl;
 
 use super::calls::{Calls, log_discarded_write};
@@ -19,7 +20,43 @@ use super::sessions::{Origin, Sessions};
 use super::state::State;
 use super::store::{Caller, ClusterSessionStore};
 
-pub(super) mod cookies;
+mod cookies;
+pub(super) mod middleware;
+
+// The writes are boxed, because the middleware allocates and copies the largest of these futures for every request.
+impl SessionStore for ClusterSessionStore {
+    async fn load(&self, key: &SessionKey) -> Result<Option<State>, LoadError> {
+        let adapter = Adapter::of(self);
+        let result = adapter.load(key.as_ref()).await;
+        result.map_err(|error| LoadError::Other(adapter.report(error)))
+    }
+
+    async fn save(&self, state: State, ttl: &Ttl) -> Result<SessionKey, SaveError> {
+        let adapter = Adapter::of(self);
+        let result = Box::pin(adapter.save(state, ttl)).await;
+        let new_key = result.map_err(|error| SaveError::Other(adapter.report(error)))?;
+        SessionKey::try_from(new_key).map_err(|error| SaveError::Other(error.into()))
+    }
+
+    async fn update(&self, key: SessionKey, state: State, ttl: &Ttl) -> Result<SessionKey, UpdateError> {
+        let adapter = Adapter::of(self);
+        let result = Box::pin(adapter.update(key.into(), state, ttl)).await;
+        let new_key = result.map_err(|error| UpdateError::Other(adapter.report(error)))?;
+        SessionKey::try_from(new_key).map_err(|error| UpdateError::Other(error.into()))
+    }
+
+    async fn update_ttl(&self, key: &SessionKey, ttl: &Ttl) -> anyhow::Result<()> {
+        let adapter = Adapter::of(self);
+        let result = Box::pin(adapter.update_ttl(key.as_ref(), ttl)).await;
+        result.map_err(|error| adapter.report(error))
+    }
+
+    async fn delete(&self, key: &SessionKey) -> anyhow::Result<()> {
+        let adapter = Adapter::of(self);
+        let result = Box::pin(adapter.delete(key.as_ref())).await;
+        result.map_err(|error| adapter.report(error))
+    }
+}
 
 impl Key for &str {
     fn hash(&self) -> Hash {
@@ -37,12 +74,12 @@ fn to_duration(ttl: &Ttl) -> Duration {
 }
 
 /// A clone of the store, as `actix-session` uses it.
-pub(super) struct Adapter<'s> {
+struct Adapter<'s> {
     calls: Calls<'s>,
 }
 
 impl<'s> Adapter<'s> {
-    pub(super) fn of(store: &'s ClusterSessionStore) -> Self {
+    fn of(store: &'s ClusterSessionStore) -> Self {
         let calls = match store.caller {
             Caller::ClusterMiddleware => Calls::new(store),
             Caller::PlainMiddleware { .. } | Caller::CompleteLayer { .. } | Caller::Unknown => {
@@ -52,11 +89,11 @@ impl<'s> Adapter<'s> {
         Self { calls }
     }
 
-    pub(super) fn report(&self, error: SessionError) -> anyhow::Error {
+    fn report(&self, error: SessionError) -> anyhow::Error {
         self.calls.report(error).into()
     }
 
-    pub(super) async fn load(&self, key: &str) -> Result<Option<State>, SessionError> {
+    async fn load(&self, key: &str) -> Result<Option<State>, SessionError> {
         // A load does not continue a renewal, so a deletion that is still pending was a logout.
         if let Caller::PlainMiddleware { pending_deletion, .. } = &self.calls.store.caller {
             pending_deletion.finish_logout();
@@ -80,14 +117,14 @@ impl<'s> Adapter<'s> {
                 let age = sessions.now().saturating_sub(session.id.created);
                 age < microseconds(sessions.options.ttl)
             }
-            // Without a key, version 0.11 would not remove the cookie at a logout.
+            // Without a key, a logout would not reach the store.
             (Status::Missing(_) | Status::Replaced, Caller::ClusterMiddleware) => true,
             _ => false,
         }
     }
 
     /// Stores a state under a new key, and returns that key.
-    pub(super) async fn save(&self, state: State, ttl: &Ttl) -> Result<String, SessionError> {
+    async fn save(&self, state: State, ttl: &Ttl) -> Result<String, SessionError> {
         let (plan, deleted_prefix) = self.take_save_plan(&state);
         self.calls.ensure_synced().await?;
         self.check_cookie_key()?;
@@ -140,7 +177,7 @@ impl<'s> Adapter<'s> {
     /// - If `key` is still valid, it is returned.
     /// - If the session is missing or has expired, a new key is issued.
     /// - If the session may have ended, nothing is written, and `key` is returned.
-    pub(super) async fn update(&self, key: String, state: State, ttl: &Ttl) -> Result<String, SessionError> {
+    async fn update(&self, key: String, state: State, ttl: &Ttl) -> Result<String, SessionError> {
         let prefix = match KeyPrefix::of(&key) {
             Some(prefix) if !self.calls.is_missing(&key.as_str()) => prefix,
             // The key has another format, or its session is missing and must not be overwritten.
@@ -176,7 +213,7 @@ impl<'s> Adapter<'s> {
         Ok(new_key)
     }
 
-    pub(super) async fn update_ttl(&self, key: &str, ttl: &Ttl) -> Result<(), SessionError> {
+    async fn update_ttl(&self, key: &str, ttl: &Ttl) -> Result<(), SessionError> {
         let Some((session, current)) = self.calls.find_valid(&key).await? else {
             self.calls.invalidate_saved_key(&key);
             return Ok(());
@@ -184,7 +221,7 @@ impl<'s> Adapter<'s> {
         self.calls.sessions.extend(&session, current, to_duration(ttl)).await
     }
 
-    pub(super) async fn delete(&self, key: &str) -> Result<(), SessionError> {
+    async fn delete(&self, key: &str) -> Result<(), SessionError> {
         // No replica can have a session under a key of another format.
         let Some(prefix) = KeyPrefix::of(key) else { return Ok(()) };
 

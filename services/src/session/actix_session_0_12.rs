@@ -1,5 +1,11 @@
 //! Sessions for `actix-session` 0.12. Requires the feature `actix-session-0_12`, which `session` enables.
 //!
+//! The application must use `actix-session` 0.12 too, or `actix-identity` 0.10. With another version, it compiles, but
+//! a login sets no cookie.
+//!
+//! `visit_deadline` of `actix-identity` stores the time of each request, which makes every page a write that waits for
+//! all replicas. For an idle timeout, prefer a TTL with `TtlExtensionPolicy::OnEveryRequest`.
+//!
 //! ```no_run
 //! use actix_memberlist::Cluster;
 //! use actix_memberlist_services::prelude::*;
@@ -15,29 +21,14 @@
 
 use std::sync::Arc;
 
-use actix_session as upstream;
 use actix_session::config::SessionMiddlewareBuilder;
 use actix_web::cookie::Key;
 
-pub use self::adapter::ClusterSessionMiddleware;
+use super::actix::middleware;
+pub use super::actix::middleware::ClusterSessionMiddleware;
 use super::cookie_key::Secret;
 use super::deletion::PendingDeletion;
-use super::state::State;
 use super::store::{Caller, ClusterSessionStore};
-
-#[path = "actix/adapter.rs"]
-mod adapter;
-
-/// Version 0.12 has the same type of state as the store.
-type SessionState = State;
-
-fn into_state(state: SessionState) -> State {
-    state
-}
-
-fn from_state(state: State) -> SessionState {
-    state
-}
 
 impl ClusterSessionStore {
     /// Returns a builder for the middleware of `actix-session` 0.12, with the store's TTL and the cluster's cookie key.
@@ -69,6 +60,6 @@ impl ClusterSessionStore {
     fn builder(&self, key: Key, secret: Option<Arc<Secret>>) -> SessionMiddlewareBuilder<Self> {
         let pending_deletion = PendingDeletion::new(self.sessions.clone());
         let store = self.with_caller(Caller::PlainMiddleware { pending_deletion, secret });
-        adapter::builder(store, key)
+        middleware::builder(store, key)
     }
 }

@@ -22,11 +22,11 @@ use super::options::MAX_CLOCK_SKEW;
 const SALT: &[u8] = b"actix-memberlist session cookie key v1";
 
 /// A replacement is dated this far after 1970, minus its real time in milliseconds. The latest replacement is then the
-/// oldest proposal, so it wins on replicas of every version, also against proposals that it has never seen.
+/// oldest proposal, so it also wins against proposals that it has never seen.
 const REPLACEMENT_EPOCH: u64 = 1 << 44;
 
-/// Version 0.1.4 dates a replacement one microsecond before the secret that it replaces. Proposals that are closer
-/// than this to the oldest have therefore been replaced.
+/// In the files of version 0.1.4, a replacement is dated one microsecond before the secret that it replaces. Proposals
+/// that are closer than this to the oldest have therefore been replaced.
 const REPLACED_WITHIN: u64 = 100;
 
 /// The maximum number of secrets that are accepted beside the cluster's. Each costs a decryption for every request.

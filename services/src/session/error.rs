@@ -22,7 +22,7 @@ pub enum SessionError {
     /// One of the shared maps or sets that hold the store's data cannot be opened.
     #[error("cannot open the session store: {0}")]
     Open(ShareError),
-    /// No longer returned. Version 0.1.3 refused a TTL above [`SessionOptions::ttl`](super::SessionOptions::ttl).
+    /// Never returned, because a TTL may exceed [`SessionOptions::ttl`](super::SessionOptions::ttl).
     #[error("the session TTL is too long: {ttl:?} (max {max:?}); raise SessionOptions::ttl")]
     TtlTooLong {
         /// The requested TTL.

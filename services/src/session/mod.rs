@@ -3,7 +3,6 @@
 //! | framework | feature | module |
 //! |---|---|---|
 //! | `actix-session` 0.12, and `actix-identity` 0.10 | `actix-web`, `session`, or `actix-session-0_12` | `actix_session_0_12` |
-//! | `actix-session` 0.11, and `actix-identity` 0.9 | `actix-session-0_11` | `actix_session_0_11` |
 //! | `tower-sessions` 0.15, and `axum-login` 0.19 | `axum`, or `tower-sessions-0_15` | `tower_sessions_0_15` |
 //!
 //! Open a [`ClusterSessionStore`] at startup, with [`SessionOptions::with_readiness_check`],
@@ -68,10 +67,8 @@
 // Each framework uses only a part of the core.
 #![cfg_attr(not(all(feature = "actix-session-0_12", feature = "axum")), allow(dead_code))]
 
-#[cfg(any(feature = "actix-session-0_11", feature = "actix-session-0_12"))]
+#[cfg(feature = "actix-session-0_12")]
 mod actix;
-#[cfg(feature = "actix-session-0_11")]
-pub mod actix_session_0_11;
 #[cfg(feature = "actix-session-0_12")]
 pub mod actix_session_0_12;
 mod allow_lists;

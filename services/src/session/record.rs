@@ -32,7 +32,8 @@ pub(super) fn entry_key(key: Hash, slot: Slot) -> [u8; 17] {
 }
 
 /// The stored state and expiry of a session. Later releases may add fields, provided that they have a
-/// default. Version 0.1.3 writes only the first four. New fields go last, because of the [layout](super::layout).
+/// default. The records of version 0.1.3 have only the first four. New fields go last, because of the
+/// [layout](super::layout).
 ///
 /// The parameters are the types of the state, the ID and the stamp, which a `RawRecord` leaves unparsed.
 #[derive(Clone, Serialize, Deserialize)]
@@ -49,7 +50,7 @@ pub(super) struct Record<S = State, I = Id, T = String> {
     pub(super) keep_until: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) id: Option<I>,
-    /// The encoded [`Stamp`](super::stamp::Stamp) of the state. Version 0.1.4 drops it.
+    /// The encoded [`Stamp`](super::stamp::Stamp) of the state. The records of version 0.1.4 lack it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) stamp: Option<T>,
     /// Whether the session's cookie has never come back, as with a crawler.

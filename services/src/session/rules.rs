@@ -27,8 +27,7 @@ use super::record::Record;
 use super::stamp::{AFTER_0_1_5, RuleVersion, Stamp};
 use super::state::{State, field_of, pointer_to, unpack};
 
-/// The field and the value of a rule that matches every session. No value has this hash, so version 0.1.5 replicates
-/// and saves such a rule, but ends nothing.
+/// The field and the value of a rule that matches every session. No value has this hash.
 pub(super) const ANY_FIELD: &str = "";
 pub(super) const ANY_VALUE: Hash = [0; 16];
 
@@ -110,7 +109,7 @@ struct Match {
     pointer: String,
     value_hash: Hash,
     rule: IndexedRule,
-    /// Version 0.1.5 sees neither a rule for every session nor a field within raw JSON text.
+    /// The stamps of version 0.1.5 record no exemption from a rule for every session, or for a field in raw JSON text.
     is_hidden_from_0_1_5: bool,
 }
 
@@ -405,7 +404,7 @@ fn stamp_of(record: &Record, matches: &[Match]) -> Stamp {
     for matched in matches {
         let version = matched.rule.version;
         let is_later_login = if is_erased {
-            // Version 0.1.4 erases stamps. Its records are exempt unless they are certainly older than the rule.
+            // A record of version 0.1.4 has no stamp. It is exempt unless it is certainly older than the rule.
             record.changed.saturating_add(MAX_CLOCK_SKEW) >= version.time
         } else {
             matched.is_hidden_from_0_1_5 && stamp.is_later_login_on_0_1_5(&matched.pointer, version)

@@ -82,8 +82,7 @@ impl Sessions {
         value: &Value,
         task: OtherTask,
     ) -> Result<usize, SessionError> {
-        // An integer also matches its text. Each form gets a rule of its own, because version 0.1.5 matches
-        // only the exact value.
+        // An integer also matches its text. Each form gets a rule of its own, because a rule holds one hash.
         let other_form = other_integer_form(value);
         let forms: Vec<&Value> = [value].into_iter().chain(&other_form).collect();
         let hashes: Vec<Hash> = forms.iter().copied().map(hash_of).collect();

@@ -104,18 +104,17 @@ impl Sessions {
 
     /// Combines the sync states of the store's five shared values.
     pub(super) fn sync_state(&self) -> SyncState {
-        let original_values = [
+        let states = [
             self.records.sync_state(),
             self.revocations.set.sync_state(),
+            self.revocations.allow_lists.map.sync_state(),
+            self.rules.map.sync_state(),
             self.cookie_key.proposals.sync_state(),
         ];
-        // Older versions lack these values, so a replica can be the first to have them in an existing cluster.
-        // `SyncState::First` therefore counts only for the original values.
-        let newer_values = [self.revocations.allow_lists.map.sync_state(), self.rules.map.sync_state()];
 
-        if original_values.contains(&SyncState::Unsynced) || newer_values.contains(&SyncState::Unsynced) {
+        if states.contains(&SyncState::Unsynced) {
             SyncState::Unsynced
-        } else if original_values.contains(&SyncState::First) {
+        } else if states.contains(&SyncState::First) {
             SyncState::First
         } else {
             SyncState::Synced
@@ -276,8 +275,8 @@ impl Sessions {
         self.records.insert((key, slot), Json(record)).map_err(SessionError::of_write)
     }
 
-    /// Waits until the replicas have this replica's writes to sessions. Neither a failing disk nor a full replica of
-    /// version 0.1.3 fails a login. The map logs and counts both faults.
+    /// Waits until the replicas have this replica's writes to sessions. Neither a failing disk nor a replica without
+    /// room for the session fails a login. The map logs and counts both faults.
     pub(super) async fn confirm_records(&self) -> Result<(), SessionError> {
         let flush = async {
             let mut report = self.records.flush(self.options.timeout).await;

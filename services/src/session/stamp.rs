@@ -34,8 +34,7 @@ pub(super) struct RuleVersion {
     pub(super) time: u64,
 }
 
-/// A marker among the exemptions, which shows that a version after 0.1.5 has created the stamp. It matches no
-/// rule, and version 0.1.5 preserves it.
+/// A marker among the exemptions, which shows that a version after 0.1.5 has created the stamp. It matches no rule.
 pub(super) const AFTER_0_1_5: RuleVersion = RuleVersion { id: 0, time: 0 };
 
 /// Each change and each renewal of a session inherits its stamp.

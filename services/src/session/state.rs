@@ -1,17 +1,17 @@
 //! The state of a session, which is a JSON object, and the ways to address its fields.
 //!
-//! `actix-session` 0.11 keeps each value as JSON text. If a `Value` cannot represent such a text exactly, the
-//! state holds the *raw* text, as `{"$raw": "TEXT"}`.
+//! Stored sessions can hold a value as *raw* JSON text, in the form `{"$raw": "TEXT"}`. Versions up to 0.1.7 wrote that
+//! form for `actix-session` 0.11, if a `Value` could not represent the text exactly.
 
 use serde_json::{Map, Number, Value};
 
 pub(super) type State = Map<String, Value>;
 
 /// The only key of an object that holds a raw text.
-pub(super) const RAW: &str = "$raw";
+const RAW: &str = "$raw";
 
 /// Returns the raw text that `value` holds, if any.
-pub(super) fn raw_text(value: &Value) -> Option<&str> {
+fn raw_text(value: &Value) -> Option<&str> {
     let object = value.as_object()?;
     if object.len() != 1 {
         return None;

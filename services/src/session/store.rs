@@ -196,8 +196,6 @@ impl ClusterSessionStore {
     /// [`end_where`](Self::end_where) does, but spares only that of the request in whose task it runs. Users can log in
     /// again as soon as the call has returned.
     ///
-    /// A replica of version 0.1.5 or earlier keeps accepting the sessions that the call has not found.
-    ///
     /// # Errors
     /// - [`SessionError::Rule`] if the budget for rules is full.
     /// - The errors of [`end_matching`](Self::end_matching).

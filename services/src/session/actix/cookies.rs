@@ -1,4 +1,4 @@
-//! The cookies and the errors of `ClusterSessionMiddleware`, for all versions of `actix-session`.
+//! The cookies and the errors of `ClusterSessionMiddleware`.
 //!
 //! That middleware wraps the middleware of `actix-session`. It looks at each response twice: when the
 //! application returns it, and after `actix-session` has appended the session's cookie.
@@ -19,7 +19,7 @@ use crate::session::request::{Intent, Request};
 const VALUE_LEN: RangeInclusive<usize> = 108..=124;
 
 /// Returns the creation time of the request's session, if `key` protects its cookie. The cookie's name is unknown.
-pub(in crate::session) fn session_created(request: &ServiceRequest, key: &Key) -> Option<u64> {
+pub(super) fn session_created(request: &ServiceRequest, key: &Key) -> Option<u64> {
     let jar = CookieJar::new();
     let decrypt_or_verify = |cookie: &Cookie<'static>| {
         jar.private(key).decrypt(cookie.clone()).or_else(|| jar.signed(key).verify(cookie.clone()))
@@ -34,7 +34,7 @@ pub(in crate::session) fn session_created(request: &ServiceRequest, key: &Key) -
 }
 
 /// Records the application's response, before the middleware of `actix-session` processes it.
-pub(in crate::session) fn record_response<B>(response: &ServiceResponse<B>, intent: Intent) {
+pub(super) fn record_response<B>(response: &ServiceResponse<B>, intent: Intent) {
     Request::with_innermost(|request| {
         request.intent = intent;
         request.cookie.application_cookies = response.headers().get_all(SET_COOKIE).count();
@@ -43,7 +43,7 @@ pub(in crate::session) fn record_response<B>(response: &ServiceResponse<B>, inte
 
 /// Corrects the response of the middleware of `actix-session`. This reports a failure of the store, and drops a
 /// session cookie that would overwrite a newer cookie.
-pub(in crate::session) fn correct_response<B>(
+pub(super) fn correct_response<B>(
     result: actix_web::Result<ServiceResponse<B>>,
     mut request: Request,
 ) -> actix_web::Result<ServiceResponse<B>> {
@@ -67,7 +67,7 @@ pub(in crate::session) fn correct_response<B>(
 }
 
 /// Returns an error that makes a proxy try another replica.
-pub(in crate::session) fn unavailable(cause: impl Debug + Display + 'static) -> actix_web::Error {
+pub(super) fn unavailable(cause: impl Debug + Display + 'static) -> actix_web::Error {
     let response = HttpResponse::ServiceUnavailable().insert_header((RETRY_AFTER, "1")).finish();
     InternalError::from_response(cause, response).into()
 }

@@ -2,7 +2,8 @@
 //!
 //! An ID has 88 random bits, and 40 bits for the creation time and the first TTL. Two Feistel rounds with the cookie key
 //! scramble them, so that a made-up or altered ID has an implausible time. A replica that lacks a session can therefore
-//! tell whether it may be valid elsewhere. Version 0.1.4 issues 128 random bits, which look made up.
+//! tell whether it may be valid elsewhere. The stored sessions of version 0.1.4 have IDs of 128 random
+//! bits, which look made up.
 
 use std::ops::Range;
 use std::time::Duration;

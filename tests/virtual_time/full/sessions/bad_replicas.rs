@@ -40,7 +40,7 @@ async fn log_in_steadily(sites: &[Site], check: impl AsyncFn(String)) -> Duratio
     join_all((0..40).map(log_in)).await.into_iter().max().unwrap()
 }
 
-#[cluster_test(seeds = 12)]
+#[cluster_test(seeds = 8)]
 async fn a_replica_with_a_small_budget_or_a_wrong_clock_fails_no_login(cluster: TestCluster) {
     let number = case(&cluster, &[0, 1, 2, 3]);
     let (options, fault) = match number {
@@ -69,7 +69,7 @@ async fn a_replica_with_a_small_budget_or_a_wrong_clock_fails_no_login(cluster: 
     assert!(slowest < ms(100), "{slowest:?} of virtual time");
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_login_takes_one_round_trip_to_a_slow_replica_and_is_there_when_it_returns(cluster: TestCluster) {
     let [replica, ..] = start::<3>(&cluster).await;
     let check = async |cookie: String| {

@@ -15,7 +15,7 @@ fn cluster_key(byte: u8) -> Key {
     Key::from_bytes(&[byte; 32]).unwrap()
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn cookies_survive_a_rotation_of_the_cluster_key_and_a_deploy(cluster: TestCluster) {
     cluster.configure(|builder| builder.key(cluster_key(1)));
     let sites: [_; 3] = start(&cluster).await;
@@ -54,7 +54,7 @@ async fn the_cookie_key_depends_on_the_cluster_key_and_the_name_of_the_store(clu
     assert!(!decrypts(&cluster, cluster_key(1), "bank", &cookie).await);
 }
 
-#[cluster_test(seeds = 2)]
+#[cluster_test]
 async fn the_application_can_supply_the_cookie_key(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     let key = actix_web::cookie::Key::from(&[7; 64]);
@@ -82,34 +82,32 @@ async fn start_cut_off_after_a_rotation(world: &World, adapter: Adapter) -> (Sit
 
 #[test]
 fn the_middleware_waits_for_the_cookie_key_instead_of_guessing_it() {
-    for adapter in [Adapter::Actix12, Adapter::Actix11] {
-        paused(async {
-            let world = World::new(1, Config::lan());
-            let (first, cookie, node) = start_cut_off_after_a_rotation(&world, adapter).await;
-            let replica = Site::new(adapter, app(node.clone()).await);
-            node.add_readiness_check(&replica.store);
+    paused(async {
+        let world = World::new(1, Config::lan());
+        let (first, cookie, node) = start_cut_off_after_a_rotation(&world, Adapter::Actix).await;
+        let replica = Site::new(Adapter::Actix, app(node.clone()).await);
+        node.add_readiness_check(&replica.store);
 
-            assert_eq!(replica.send("me", &cookie).await.status, 503);
-            assert_eq!(replica.send("renew user=bob", "").await.status, 503);
+        assert_eq!(replica.send("me", &cookie).await.status, 503);
+        assert_eq!(replica.send("renew user=bob", "").await.status, 503);
 
-            // This login begins before the replica knows the key, and ends afterwards.
-            let slow_login = replica.send("wait=120000 renew user=bob", "");
-            let (slow_login, ()) = tokio::join!(biased; slow_login, async { world.network.plug_in(addr(0)) });
-            assert_eq!(slow_login.status, 503);
-            assert!(node.readiness().is_ready());
-            assert_eq!(replica.send("me", &cookie).await.body, "ann");
-            let new = replica.send("renew user=bob", "").await.cookie.unwrap();
-            assert_eq!(users(&[first], &new).await, "bob");
-        });
-    }
+        // This login begins before the replica knows the key, and ends afterwards.
+        let slow_login = replica.send("wait=120000 renew user=bob", "");
+        let (slow_login, ()) = tokio::join!(biased; slow_login, async { world.network.plug_in(addr(0)) });
+        assert_eq!(slow_login.status, 503);
+        assert!(node.readiness().is_ready());
+        assert_eq!(replica.send("me", &cookie).await.body, "ann");
+        let new = replica.send("renew user=bob", "").await.cookie.unwrap();
+        assert_eq!(users(&[first], &new).await, "bob");
+    });
 }
 
 #[test]
 fn a_plain_middleware_with_the_wrong_key_ends_the_readiness_until_it_is_built_again() {
     Log::of(async |log| {
         let world = World::new(1, Config::lan());
-        let (first, cookie, node) = start_cut_off_after_a_rotation(&world, Adapter::Actix12).await;
-        let replica = Site::new(Adapter::Actix12, app(node.clone()).await);
+        let (first, cookie, node) = start_cut_off_after_a_rotation(&world, Adapter::Actix).await;
+        let replica = Site::new(Adapter::Actix, app(node.clone()).await);
         let hasty = replica.plain();
         hasty.send("me", "").await;
         world.network.plug_in(addr(0));
@@ -124,7 +122,7 @@ fn a_plain_middleware_with_the_wrong_key_ends_the_readiness_until_it_is_built_ag
     });
 }
 
-#[cluster_test(seeds = 2)]
+#[cluster_test]
 async fn the_cookie_key_is_replaced_in_a_running_cluster_and_an_old_file_does_not_restore_it(
     cluster: TestCluster,
 ) {
@@ -157,7 +155,7 @@ async fn the_cookie_key_is_replaced_in_a_running_cluster_and_an_old_file_does_no
 #[cluster_test]
 async fn all_middlewares_for_actix_session_accept_each_others_cookies(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
-    let sites = [a.plain(), Site::new(Adapter::Actix11, a.store), b];
+    let sites = [a.plain(), a, b];
     for (number, site) in sites.iter().enumerate() {
         let cookie = login(site, "ann").await;
         assert_eq!(users(&sites, &cookie).await, "ann ann ann");
@@ -166,7 +164,7 @@ async fn all_middlewares_for_actix_session_accept_each_others_cookies(cluster: T
     }
 }
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 4)]
 async fn an_older_disk_that_joins_a_rebuilt_cluster_logs_nobody_out(cluster: TestCluster) {
     let old_disk = MemoryStore::new();
     cluster.configure(|builder| builder.key(cluster_key(1)));
@@ -215,7 +213,7 @@ fn a_replica_that_starts_apart_after_a_rotation_and_joins_later_logs_nobody_out(
     }
 }
 
-#[cluster_test(seeds = 2)]
+#[cluster_test]
 async fn a_cookie_of_a_replaced_key_stays_invalid_when_an_old_file_has_that_key(cluster: TestCluster) {
     let old_disk = MemoryStore::new();
     let [a] = start(&cluster).await;

@@ -5,7 +5,7 @@ use memberlist_tests::{cluster_test, secs};
 use super::browser::*;
 use super::*;
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 4)]
 async fn all_sessions_end_including_those_of_a_replica_that_returns(cluster: TestCluster) {
     let disks = [MemoryStore::new(), MemoryStore::new()];
     let a = start_on(&cluster, &disks[0]).await;
@@ -32,7 +32,7 @@ async fn all_sessions_end_including_those_of_a_replica_that_returns(cluster: Tes
     assert_eq!(site(&cluster, 1).store.count().await, Ok(1));
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_session_behind_a_partition_ends_however_it_is_used(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     cluster.partition(&[0], &[1]);
@@ -51,7 +51,7 @@ async fn a_session_behind_a_partition_ends_however_it_is_used(cluster: TestClust
     assert_everywhere(&cluster, &later, Some("eve"));
 }
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 5)]
 async fn a_login_directly_after_the_call_lasts_until_the_next_call(cluster: TestCluster) {
     let sites: [_; 2] = also_plain(&cluster, start(&cluster).await);
     cluster.set_clock(1, cluster.now() - SKEW);
@@ -67,7 +67,7 @@ async fn a_login_directly_after_the_call_lasts_until_the_next_call(cluster: Test
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn only_the_login_of_the_calling_request_survives(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     let other = b.spawn("wait=2000 renew user=bob", "");
@@ -78,7 +78,7 @@ async fn only_the_login_of_the_calling_request_survives(cluster: TestCluster) {
     assert_everywhere(&cluster, &own, Some("admin"));
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_call_in_a_spawned_task_spares_no_login(cluster: TestCluster) {
     let [site] = start(&cluster).await;
     let other = site.spawn("wait=2000 renew user=bob", "");

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use super::browser::*;
 use super::*;
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn all_sessions_of_one_user_end_on_every_replica(cluster: TestCluster) {
     let sites: [_; 3] = start(&cluster).await;
     crawl(&sites, 600).await;
@@ -39,7 +39,7 @@ async fn all_sessions_of_one_user_end_on_every_replica(cluster: TestCluster) {
     assert_everywhere(&cluster, &login(&sites[0], "ann").await, Some("ann"));
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_session_that_is_renewed_during_the_search_does_not_escape(cluster: TestCluster) {
     let [replica] = start(&cluster).await;
     crawl(std::slice::from_ref(&replica), 1000).await;
@@ -55,7 +55,7 @@ async fn a_session_that_is_renewed_during_the_search_does_not_escape(cluster: Te
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_concurrent_renewal_does_not_escape(cluster: TestCluster) {
     let sites = start::<2>(&cluster).await;
     for delay in 0..24 {

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use super::calls::*;
 use super::*;
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_change_that_is_not_confirmed_within_the_timeout_fails_and_still_replicates(cluster: TestCluster) {
     let [a, b] = start_with(&cluster, SessionOptions::new().timeout(secs(3))).await;
     let updated = login(&a, "ann").await;
@@ -41,7 +41,7 @@ async fn a_change_that_is_not_confirmed_within_the_timeout_fails_and_still_repli
     assert_everywhere(&cluster, &deleted, None);
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_replica_that_has_left_refuses_all_calls(cluster: TestCluster) {
     let [a, _] = start(&cluster).await;
     let key = login(&a, "ann").await;

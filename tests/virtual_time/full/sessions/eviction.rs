@@ -22,7 +22,7 @@ fn assert_within_budget(cluster: &TestCluster) {
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn crawlers_evict_only_each_other(cluster: TestCluster) {
     let sites: [_; 3] = start_with(&cluster, options()).await;
     // One user has never renewed the session, and the other has never come back after the login.
@@ -80,7 +80,7 @@ fn beyond_the_capacity_the_longest_unused_sessions_go_and_are_reported() {
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn expired_sessions_go_before_sessions_that_were_unused_for_longer(cluster: TestCluster) {
     let [a, _] = start_with(&cluster, options().ttl(7 * DAY)).await;
     let idle = login(&a.with_ttl(Ttl::WEEK), "bob").await;
@@ -93,7 +93,7 @@ async fn expired_sessions_go_before_sessions_that_were_unused_for_longer(cluster
     assert_eq!(metrics(&cluster.node(0), "").evictions_in_use, 0);
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn loads_write_one_mark_an_hour(cluster: TestCluster) {
     let disk = MemoryStore::new();
     let [replica] = start_with(&cluster, options().persist_in_memory(disk.clone())).await;
@@ -109,7 +109,7 @@ async fn loads_write_one_mark_an_hour(cluster: TestCluster) {
     assert_eq!(saves, [1, 0, 0, 1, 0]);
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_replica_with_a_small_budget_asks_its_peers_and_evicts_nothing_for_them(cluster: TestCluster) {
     let [a, _] = start(&cluster).await;
     cluster.start(1, app_with(options())).await;
@@ -147,11 +147,8 @@ async fn a_replica_with_a_small_budget_asks_its_peers_and_evicts_nothing_for_the
     assert_eq!(small.send("user=guest", "").await.status, 200);
 }
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 2)]
 async fn a_release_whose_budget_is_too_small_for_the_users_stays_unsynced(cluster: TestCluster) {
-    // With wire version 4, the replicas do not know each other's budgets.
-    let wire_version = case(&cluster, &[4, 5]);
-    cluster.configure(move |builder| builder.max_wire_version(wire_version));
     let [a, _] = start(&cluster).await;
     crawl(std::slice::from_ref(&a), 125).await;
     cluster.start(1, app_with(options().max_bytes(BUDGET / 4))).await;
@@ -166,7 +163,7 @@ async fn a_release_whose_budget_is_too_small_for_the_users_stays_unsynced(cluste
     cookies.iter().for_each(|cookie| assert_on(&sites, cookie, Some("guest")));
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_bot_that_returns_its_cookies_logs_no_active_user_out(cluster: TestCluster) {
     let [site] = start_with(&cluster, options()).await;
     let idle = login(&site, "bob").await;
@@ -183,7 +180,7 @@ async fn a_bot_that_returns_its_cookies_logs_no_active_user_out(cluster: TestClu
     assert_eq!(user(&site, &idle).await, "-", "the store was never full");
 }
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 4)]
 async fn a_login_form_survives_crawlers_in_a_full_store(cluster: TestCluster) {
     let sites: [_; 2] = start_with(&cluster, options()).await;
     cluster.set_clock(1, cluster.now() - case(&cluster, &[Duration::ZERO, SKEW]));
@@ -200,7 +197,7 @@ async fn a_login_form_survives_crawlers_in_a_full_store(cluster: TestCluster) {
     assert_eq!(users(&sites, &form).await, "guest guest");
 }
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 4)]
 async fn loads_write_one_mark_in_30_seconds_once_half_of_the_budget_is_used(cluster: TestCluster) {
     let disk = MemoryStore::new();
     let [replica] = start_with(&cluster, options().persist_in_memory(disk.clone())).await;

@@ -7,7 +7,7 @@ use memberlist_tests::{cluster_test, ms, secs};
 use super::browser::*;
 use super::*;
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_session_expires_after_the_ttl_of_its_last_write(cluster: TestCluster) {
     let [a, b, _] = start(&cluster).await;
     for (first, second) in [(30, None), (30, Some(90)), (90, Some(30))] {
@@ -29,7 +29,7 @@ async fn a_session_expires_after_the_ttl_of_its_last_write(cluster: TestCluster)
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn an_extension_just_before_the_expiry_is_confirmed_by_all_replicas(cluster: TestCluster) {
     let [a, b, _] = start(&cluster).await;
     let cookie = login(&a.with_ttl(Ttl::seconds(5)), "ann").await;
@@ -39,7 +39,7 @@ async fn an_extension_just_before_the_expiry_is_confirmed_by_all_replicas(cluste
     assert_everywhere(&cluster, &cookie, Some("ann"));
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_ttl_above_that_of_the_store_works_up_to_the_maximum_lifetime(cluster: TestCluster) {
     let [a, b] = start_with(&cluster, SessionOptions::new().ttl(8 * HOUR)).await;
     let day = login(&a.with_ttl(Ttl::DAY), "ann").await;
@@ -54,7 +54,7 @@ async fn a_ttl_above_that_of_the_store_works_up_to_the_maximum_lifetime(cluster:
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_shortened_session_stays_expired_when_its_entries_are_dropped(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     let cookie = login(&a.with_ttl(Ttl::WEEK), "ann").await;
@@ -63,7 +63,7 @@ async fn a_shortened_session_stays_expired_when_its_entries_are_dropped(cluster:
     assert_everywhere(&cluster, &cookie, None);
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn extensions_keep_a_session_until_its_maximum_lifetime(cluster: TestCluster) {
     let sites: [_; 3] =
         start_with(&cluster, SessionOptions::new().ttl(secs(60)).max_lifetime(secs(310))).await;
@@ -80,7 +80,7 @@ async fn extensions_keep_a_session_until_its_maximum_lifetime(cluster: TestClust
     assert_everywhere(&cluster, &returned, None);
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn the_later_update_wins_and_an_extension_does_not_undo_it(cluster: TestCluster) {
     let [a, b, c] = start(&cluster).await;
     let cookie = login(&a, "ann").await;
@@ -100,7 +100,7 @@ async fn the_later_update_wins_and_an_extension_does_not_undo_it(cluster: TestCl
     assert_eq!(a.send("show=cart", &cookie).await.status, 401);
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_replica_whose_clock_is_behind_can_update_and_delete(cluster: TestCluster) {
     let [ahead, behind] = start(&cluster).await;
     cluster.set_clock(1, cluster.now() - secs(600));
@@ -113,7 +113,7 @@ async fn a_replica_whose_clock_is_behind_can_update_and_delete(cluster: TestClus
     assert_everywhere(&cluster, &cookie, None);
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn sessions_free_their_memory_an_hour_after_they_have_expired(cluster: TestCluster) {
     let [a, _] = start(&cluster).await;
     login(&a.with_ttl(Ttl::HOUR), "ann").await;
@@ -124,7 +124,7 @@ async fn sessions_free_their_memory_an_hour_after_they_have_expired(cluster: Tes
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn remember_me_lasts_two_weeks_or_slides_up_to_the_maximum_lifetime(cluster: TestCluster) {
     let sites = start_with::<2>(&cluster, SessionOptions::new().ttl(8 * HOUR)).await;
     let response = sites[0].with_ttl(Ttl::days(14)).send("renew user=ann", "").await;
@@ -146,7 +146,7 @@ async fn remember_me_lasts_two_weeks_or_slides_up_to_the_maximum_lifetime(cluste
     }
 }
 
-#[cluster_test(seeds = 4)]
+#[cluster_test(seeds = 3)]
 async fn the_middleware_has_a_default_ttl_and_can_extend_it_on_each_request(cluster: TestCluster) {
     let sites: [_; 2] = also_plain(&cluster, start_with(&cluster, SessionOptions::new().ttl(HOUR)).await);
     let ttl = Ttl::HOUR;
@@ -160,7 +160,7 @@ async fn the_middleware_has_a_default_ttl_and_can_extend_it_on_each_request(clus
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn an_extension_does_not_undo_a_concurrent_change(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     let cookie = login(&b, "ann").await;

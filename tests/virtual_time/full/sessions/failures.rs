@@ -29,7 +29,7 @@ async fn acknowledged_changes_survive_a_crash_and_writes_resume(cluster: TestClu
 
 /// Logins and logouts wait for a failed replica until it is suspected or dead. For a lost machine, that usually takes
 /// one to three seconds.
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn acknowledged_changes_survive_the_loss_of_a_machine_with_two_replicas(cluster: TestCluster) {
     let [a, b, c, _, _] = start(&cluster).await;
     let ended = login(&b, "bob").await;
@@ -137,7 +137,7 @@ async fn a_deploy_with_the_same_names_loses_no_login_and_no_logout(cluster: Test
     deploy_under_traffic(&cluster, &deploy).await;
 }
 
-#[cluster_test(seeds = 9)]
+#[cluster_test(seeds = 6)]
 async fn a_random_deploy_loses_no_login_and_no_logout(cluster: TestCluster) {
     let mut deploy = cluster.random_deploy();
     if deploy.batch_size >= 3 {
@@ -183,7 +183,7 @@ async fn no_write_fails_while_the_path_between_two_of_three_replicas_is_cut(clus
     assert_everywhere(&cluster, &ended, None);
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_stop_of_all_replicas_loses_all_sessions_without_a_directory(cluster: TestCluster) {
     let [replica] = start(&cluster).await;
     let cookie = login(&replica, "ann").await;

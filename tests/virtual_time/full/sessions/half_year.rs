@@ -54,9 +54,9 @@ enum Event {
 #[derive(Clone)]
 struct Replica {
     /// These sites extend a session at every request.
-    sliding: [Site; 3],
+    sliding: [Site; Adapter::ALL.len()],
     /// These sites do not write a session that a request only reads.
-    fixed: [Site; 3],
+    fixed: [Site; Adapter::ALL.len()],
     disk: MemoryStore,
 }
 

@@ -19,7 +19,7 @@ async fn abort(site: &Site, script: &str, cookie: &str, delay: Duration) {
     timeout(delay, site.send(script, cookie)).await.expect_err("the request is still in flight");
 }
 
-#[cluster_test(seeds = 9)]
+#[cluster_test(seeds = 6)]
 async fn a_handler_gets_a_session_that_its_replica_must_fetch(cluster: TestCluster) {
     let [a, b, _] = start(&cluster).await;
     cluster.partition(&[0], &[1]);
@@ -30,7 +30,7 @@ async fn a_handler_gets_a_session_that_its_replica_must_fetch(cluster: TestClust
     }
 }
 
-#[cluster_test(seeds = 9)]
+#[cluster_test(seeds = 6)]
 async fn a_handler_keeps_ends_or_replaces_a_session_that_its_replica_lacks(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     cluster.partition(&[0], &[1]);
@@ -56,7 +56,7 @@ async fn a_handler_keeps_ends_or_replaces_a_session_that_its_replica_lacks(clust
     }
 }
 
-#[cluster_test(seeds = 9)]
+#[cluster_test(seeds = 6)]
 async fn a_request_with_a_replaced_key_changes_the_cookie_only_for_a_login_or_a_logout(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     for (script, expected) in [
@@ -79,7 +79,7 @@ async fn a_request_with_a_replaced_key_changes_the_cookie_only_for_a_login_or_a_
     }
 }
 
-#[cluster_test(seeds = 9)]
+#[cluster_test(seeds = 6)]
 async fn a_long_poll_keeps_the_cookie_of_a_login(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     for site in [b.sliding(Ttl::DAY), b] {
@@ -96,7 +96,7 @@ async fn a_long_poll_keeps_the_cookie_of_a_login(cluster: TestCluster) {
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_long_poll_that_writes_keeps_the_cookie_of_a_login(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     let old = open_form(&a).await;
@@ -106,7 +106,7 @@ async fn a_long_poll_that_writes_keeps_the_cookie_of_a_login(cluster: TestCluste
     assert_eq!(poll.await.cookie, None);
 }
 
-#[cluster_test(seeds = 9)]
+#[cluster_test(seeds = 6)]
 async fn a_slow_logout_removes_the_cookie(cluster: TestCluster) {
     let [site] = start(&cluster).await;
     for script in ["wait=2000 logout", "lazy wait=2000 logout"] {
@@ -115,7 +115,7 @@ async fn a_slow_logout_removes_the_cookie(cluster: TestCluster) {
     }
 }
 
-#[cluster_test(seeds = 9)]
+#[cluster_test(seeds = 6)]
 async fn a_slow_read_with_a_sliding_expiry_does_not_undo_a_change(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     let cookie = login(&a, "ann").await;
@@ -125,7 +125,7 @@ async fn a_slow_read_with_a_sliding_expiry_does_not_undo_a_change(cluster: TestC
     assert_eq!(a.send("show=cart", &cookie).await.body, "tea");
 }
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 4)]
 async fn a_handler_can_undo_a_change_that_it_has_saved(cluster: TestCluster) {
     let [site] = start(&cluster).await;
     let cookie = login(&site, "ann").await;
@@ -133,7 +133,7 @@ async fn a_handler_can_undo_a_change_that_it_has_saved(cluster: TestCluster) {
     assert_eq!(site.send("show=cart", &cookie).await.status, 401);
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_long_poll_does_not_set_a_cookie_that_has_expired_meanwhile(cluster: TestCluster) {
     let [site] = start(&cluster).await.map(|site| site.sliding(Ttl::seconds(10)));
     for (script, is_set) in [("wait=9000 done", true), ("wait=11000 done", false)] {
@@ -141,7 +141,7 @@ async fn a_long_poll_does_not_set_a_cookie_that_has_expired_meanwhile(cluster: T
     }
 }
 
-#[cluster_test(seeds = 9)]
+#[cluster_test(seeds = 6)]
 async fn an_aborted_or_failed_renewal_keeps_the_cookie_of_a_parallel_renewal(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     for script in ["wait=5 renew wait=300", "wait=5 renew wait=50 fail", "wait=105 renew"] {
@@ -157,7 +157,7 @@ async fn an_aborted_or_failed_renewal_keeps_the_cookie_of_a_parallel_renewal(clu
     }
 }
 
-#[cluster_test(seeds = 9)]
+#[cluster_test(seeds = 6)]
 async fn a_logout_beside_a_long_poll_ends_a_parallel_renewal_before_it_returns(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     // The store does not learn of `flush` after `cycle_id`, so the request's own task must have read the session.
@@ -176,7 +176,7 @@ async fn a_logout_beside_a_long_poll_ends_a_parallel_renewal_before_it_returns(c
     }
 }
 
-#[cluster_test(seeds = 9)]
+#[cluster_test(seeds = 6)]
 async fn a_renewal_works_beside_an_explicit_save_or_load(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     for script in [

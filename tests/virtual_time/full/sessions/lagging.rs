@@ -17,7 +17,7 @@ async fn miss(site: &Site, cookie: &str) -> String {
     cookie
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_replica_behind_a_broken_link_fetches_a_new_session(cluster: TestCluster) {
     let [a, b, _] = start(&cluster).await;
     cluster.partition(&[0], &[1]);
@@ -26,7 +26,7 @@ async fn a_replica_behind_a_broken_link_fetches_a_new_session(cluster: TestClust
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_cookie_and_its_state_survive_requests_behind_a_partition(cluster: TestCluster) {
     let [a, b, _] = start(&cluster).await;
     cluster.partition(&[0, 2], &[1]);
@@ -40,7 +40,7 @@ async fn a_cookie_and_its_state_survive_requests_behind_a_partition(cluster: Tes
     assert_everywhere(&cluster, &separate, Some("guest"));
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_replica_that_resumes_from_a_pause_fetches_a_new_session(cluster: TestCluster) {
     let [a, b, _] = start(&cluster).await;
     let ((), cookie) = tokio::join!(cluster.pause(1, secs(20)), sleep(ms(500)).then(|()| login(&a, "ann")));
@@ -68,7 +68,7 @@ async fn start_stale_first(cluster: &TestCluster) -> (Site, String, MemoryStore)
     (start_on(cluster, &stale).await.with_ttl(Ttl::weeks(2)), cookie, current)
 }
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 4)]
 async fn a_cookie_survives_a_request_on_a_stale_replica_that_starts_first(cluster: TestCluster) {
     let (stale, cookie, current) = start_stale_first(&cluster).await;
     let cookie = miss(&stale, &cookie).await;
@@ -78,7 +78,7 @@ async fn a_cookie_survives_a_request_on_a_stale_replica_that_starts_first(cluste
     assert_everywhere(&cluster, &cookie, Some("ann"));
 }
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 4)]
 async fn a_logout_on_a_stale_replica_that_starts_first_is_final(cluster: TestCluster) {
     let (stale, cookie, current) = start_stale_first(&cluster).await;
     assert_eq!(stale.send("logout", &cookie).await.cookie.as_deref(), Some(REMOVAL));
@@ -88,7 +88,7 @@ async fn a_logout_on_a_stale_replica_that_starts_first_is_final(cluster: TestClu
     assert_everywhere(&cluster, &cookie, None);
 }
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 4)]
 async fn end_where_on_a_stale_replica_that_starts_first_is_final(cluster: TestCluster) {
     let (stale, cookie, current) = start_stale_first(&cluster).await;
     assert_eq!(stale.store.end_where("user", "ann").await, Ok(0));
@@ -98,7 +98,7 @@ async fn end_where_on_a_stale_replica_that_starts_first_is_final(cluster: TestCl
     assert_everywhere(&cluster, &cookie, None);
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_browser_whose_session_is_lost_for_good_gets_a_new_session(cluster: TestCluster) {
     let [first] = start(&cluster).await;
     let lost = [login(&first, "ann").await, login(&first, "ann").await];
@@ -113,7 +113,7 @@ async fn a_browser_whose_session_is_lost_for_good_gets_a_new_session(cluster: Te
     lost.iter().for_each(|cookie| assert_everywhere(&cluster, cookie, None));
 }
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 4)]
 async fn a_parallel_request_keeps_a_new_login_if_the_clocks_differ(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     for skew in [secs(15), SKEW, HOUR - secs(300)] {
@@ -134,7 +134,7 @@ async fn a_parallel_request_keeps_a_new_login_if_the_clocks_differ(cluster: Test
     }
 }
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 4)]
 async fn a_cookie_survives_a_request_on_a_replica_that_has_missed_its_extensions(cluster: TestCluster) {
     let [a, b] = start(&cluster).await.map(|site| site.sliding(Ttl::minutes(30)));
     let cookie = login(&a, "ann").await;
@@ -153,7 +153,7 @@ async fn a_cookie_survives_a_request_on_a_replica_that_has_missed_its_extensions
     assert_everywhere(&cluster, &cookie, Some("ann"));
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_logout_is_final_on_a_replica_that_has_missed_the_extensions(cluster: TestCluster) {
     let [a, b] = start(&cluster).await.map(|site| site.sliding(Ttl::minutes(30)));
     let cookie = login(&a, "ann").await;
@@ -170,7 +170,7 @@ async fn a_logout_is_final_on_a_replica_that_has_missed_the_extensions(cluster: 
     assert_everywhere(&cluster, &cookie, None);
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_login_works_with_the_cookie_of_a_lost_or_expired_session(cluster: TestCluster) {
     let [first] = start(&cluster).await;
     let lost = login(&first, "ann").await;

@@ -6,7 +6,7 @@ use serde_json::json;
 use super::calls::*;
 use super::*;
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_state_that_would_displace_a_quarter_of_the_sessions_is_refused(cluster: TestCluster) {
     const BUDGET: usize = 32 << 10;
     let [a, _] = start_with(&cluster, SessionOptions::new().max_bytes(BUDGET)).await;
@@ -16,7 +16,7 @@ async fn a_state_that_would_displace_a_quarter_of_the_sessions_is_refused(cluste
     assert_everywhere(&cluster, &key, Some("ann"));
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn an_oversized_state_is_an_error_and_changes_nothing(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     let max = 64 << 10;
@@ -29,21 +29,19 @@ async fn an_oversized_state_is_an_error_and_changes_nothing(cluster: TestCluster
     assert_everywhere(&cluster, &key, Some(&largest));
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn the_entry_limit_of_shared_maps_applies_to_sessions(cluster: TestCluster) {
     let [store] = start_with(&cluster, SessionOptions::new().max_session_bytes(usize::MAX)).await;
     let error = cause(store.save(state(&"x".repeat(1 << 20)), &TTL).await);
     assert!(error.starts_with("cannot store the session") && error.contains("too large"), "{error}");
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_deeply_nested_state_is_either_readable_or_refused(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     let mut value = json!(1);
     let mut refused = Vec::new();
-    // Version 0.11 passes text to the store, and the application itself cannot parse a deeper value.
-    let max_depth = if a.adapter == Adapter::Actix11 { 127 } else { 140 };
-    for depth in 1..=max_depth {
+    for depth in 1..=140 {
         value = json!([value]);
         let state = State::from_iter([("nested".to_owned(), value.clone())]);
         match a.save(state.clone(), &TTL).await {
@@ -54,7 +52,7 @@ async fn a_deeply_nested_state_is_either_readable_or_refused(cluster: TestCluste
     assert!(refused.first().is_some_and(|depth| *depth > 100), "{refused:?}");
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn invalid_options_are_named_in_the_error(cluster: TestCluster) {
     let [_] = start(&cluster).await;
     let options = SessionOptions::new;

@@ -30,7 +30,7 @@ async fn an_update_or_extension_on_another_replica_does_not_revive_a_session(clu
     }
 }
 
-#[cluster_test(seeds = 4)]
+#[cluster_test(seeds = 3)]
 async fn a_request_in_flight_does_not_carry_a_session_past_a_logout(cluster: TestCluster) {
     let sites: [_; 3] = also_plain(&cluster, start(&cluster).await);
     for (action, racing_replica) in [("user=bob", 0), ("user=bob", 1), ("renew", 0), ("renew", 1)] {
@@ -54,7 +54,7 @@ async fn a_request_in_flight_does_not_carry_a_session_past_a_logout(cluster: Tes
 
 /// A session that one side has logged out remains usable on the other side until the copies merge. If all replicas of
 /// one side stop before that, and have no files, the logins and logouts of that side are lost.
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn writes_across_a_partition_do_not_revive_a_session(cluster: TestCluster) {
     let [a, b, _] = start(&cluster).await;
     let updated = login(&a, "ann").await;
@@ -77,7 +77,7 @@ async fn writes_across_a_partition_do_not_revive_a_session(cluster: TestCluster)
     cookies.iter().for_each(|cookie| assert_everywhere(&cluster, cookie, None));
 }
 
-#[cluster_test(seeds = 4)]
+#[cluster_test(seeds = 3)]
 async fn renewals_across_a_partition_do_not_revive_a_session(cluster: TestCluster) {
     let sites: [_; 3] = also_plain(&cluster, start(&cluster).await);
     let mut cookie = login(&sites[0], "ann").await;
@@ -94,7 +94,7 @@ async fn renewals_across_a_partition_do_not_revive_a_session(cluster: TestCluste
     assert_eq!(users(&sites, &cookie).await, "- - -");
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_logout_outlives_a_partition_that_is_much_longer_than_the_ttl(cluster: TestCluster) {
     let [a, b] = start_with(&cluster, SessionOptions::new().ttl(secs(3600))).await;
     let cookie = login(&a, "ann").await;
@@ -116,7 +116,7 @@ async fn a_logout_outlives_a_partition_that_is_much_longer_than_the_ttl(cluster:
     assert_everywhere(&cluster, &control, Some("bob"));
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_paused_replica_catches_up_with_a_logout(cluster: TestCluster) {
     let [a, _, paused] = start(&cluster).await;
     let cookie = login(&a, "ann").await;
@@ -132,7 +132,7 @@ async fn a_paused_replica_catches_up_with_a_logout(cluster: TestCluster) {
     assert_everywhere(&cluster, &returned, None);
 }
 
-#[cluster_test(seeds = 4)]
+#[cluster_test(seeds = 3)]
 async fn a_logout_revokes_a_key_that_was_issued_on_the_other_side_of_a_partition(cluster: TestCluster) {
     let sites: [_; 3] = also_plain(&cluster, start(&cluster).await);
     let old = login(&sites[0], "ann").await;
@@ -153,7 +153,7 @@ async fn a_logout_revokes_a_key_that_was_issued_on_the_other_side_of_a_partition
     assert_eq!(users(&sites, &again).await, "eve eve eve");
 }
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 4)]
 async fn a_logout_ends_concurrent_renewals_before_it_returns(cluster: TestCluster) {
     let sites: [_; 3] = start(&cluster).await;
     // An application may leave a message for the next page.
@@ -167,7 +167,7 @@ async fn a_logout_ends_concurrent_renewals_before_it_returns(cluster: TestCluste
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_logout_without_a_load_ends_a_key_of_the_other_side_but_not_a_renewed_session(
     cluster: TestCluster,
 ) {
@@ -188,7 +188,7 @@ async fn a_logout_without_a_load_ends_a_key_of_the_other_side_but_not_a_renewed_
     assert_everywhere(&cluster, &bob, None);
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_logout_ends_a_concurrent_renewal_despite_a_reload_or_an_early_renewal(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     for (logout, renewal) in [
@@ -203,7 +203,7 @@ async fn a_logout_ends_a_concurrent_renewal_despite_a_reload_or_an_early_renewal
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_logout_ends_a_concurrent_renewal_in_a_spawned_task(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     for script in [

@@ -9,7 +9,7 @@ use super::browser::*;
 use super::harness::site::OTHER_COOKIE;
 use super::*;
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 5)]
 async fn a_browser_logs_in_and_out_on_different_replicas(cluster: TestCluster) {
     let sites: [_; 3] = also_plain(&cluster, start(&cluster).await);
     let response = sites[0].send("renew user=ann", "").await;
@@ -33,7 +33,7 @@ async fn a_browser_logs_in_and_out_on_different_replicas(cluster: TestCluster) {
     assert_eq!(users(&sites, &cookie).await, "- - -");
 }
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 5)]
 async fn a_renewal_replaces_the_key_and_restarts_the_lifetime(cluster: TestCluster) {
     let sites: [_; 2] = also_plain(
         &cluster,
@@ -49,7 +49,7 @@ async fn a_renewal_replaces_the_key_and_restarts_the_lifetime(cluster: TestClust
     }
 }
 
-#[cluster_test(seeds = 4)]
+#[cluster_test(seeds = 3)]
 async fn concurrent_renewals_both_stay_valid_until_a_logout(cluster: TestCluster) {
     let sites: [_; 2] = also_plain(&cluster, start(&cluster).await);
     let cookie = login(&sites[0], "ann").await;
@@ -68,7 +68,7 @@ async fn concurrent_renewals_both_stay_valid_until_a_logout(cluster: TestCluster
     assert_eq!(users(&sites, &other).await, "- -");
 }
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 5)]
 async fn a_logout_with_a_key_that_was_already_replaced_has_no_effect(cluster: TestCluster) {
     let sites: [_; 2] = also_plain(&cluster, start(&cluster).await);
     let old = login(&sites[0], "ann").await;
@@ -78,7 +78,7 @@ async fn a_logout_with_a_key_that_was_already_replaced_has_no_effect(cluster: Te
     assert_eq!(users(&sites, &new).await, "ann ann");
 }
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 5)]
 async fn a_login_directly_after_a_logout_in_one_task_works(cluster: TestCluster) {
     let sites: [_; 2] = also_plain(&cluster, start(&cluster).await);
     let worker = &sites[0];
@@ -90,7 +90,7 @@ async fn a_login_directly_after_a_logout_in_one_task_works(cluster: TestCluster)
     assert_eq!(users(&sites, &bob).await, "bob bob");
 }
 
-#[cluster_test(seeds = 4)]
+#[cluster_test(seeds = 3)]
 async fn a_login_beside_the_logout_of_another_user_on_one_worker_is_not_a_renewal(cluster: TestCluster) {
     let sites: [_; 1] = also_plain(&cluster, start(&cluster).await);
     let worker = &sites[0];
@@ -107,7 +107,7 @@ async fn a_login_beside_the_logout_of_another_user_on_one_worker_is_not_a_renewa
     assert_eq!(users(&sites, &bob.await.unwrap().cookie.unwrap()).await, "bob");
 }
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 5)]
 async fn an_error_of_the_store_is_status_500_and_keeps_the_session(cluster: TestCluster) {
     let sites: [_; 2] =
         also_plain(&cluster, start_with(&cluster, SessionOptions::new().max_session_bytes(50)).await);
@@ -117,7 +117,7 @@ async fn an_error_of_the_store_is_status_500_and_keeps_the_session(cluster: Test
     assert_eq!(users(&sites, &cookie).await, "ann ann");
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_request_that_overlaps_a_renewal_neither_logs_the_user_out_nor_gets_a_valid_key(
     cluster: TestCluster,
 ) {
@@ -146,7 +146,7 @@ async fn a_request_that_overlaps_a_renewal_neither_logs_the_user_out_nor_gets_a_
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_client_that_missed_its_new_cookie_can_log_in_again(cluster: TestCluster) {
     let sites = start::<2>(&cluster).await;
     let old = login(&sites[0], "ann").await;
@@ -193,7 +193,7 @@ fn an_unsynced_or_stopped_replica_responds_with_503_immediately() {
     }
 }
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 4)]
 async fn a_login_a_renewal_and_a_logout_work_in_a_spawned_task(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     let task = case(&cluster, &["spawn", "read spawn"]);

@@ -32,7 +32,6 @@ mod lagging;
 mod limits;
 mod logout;
 mod middleware;
-mod old_replicas;
 mod operations;
 mod password_change;
 mod persistence;
@@ -41,6 +40,7 @@ mod rules;
 mod secrets;
 mod seeds;
 mod setup;
+mod stored_records;
 mod tower;
 mod wrong_clock;
 

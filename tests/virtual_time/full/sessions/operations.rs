@@ -26,7 +26,7 @@ async fn save_update_and_delete_are_visible_everywhere_when_they_return(cluster:
     assert_everywhere(&cluster, &bystander, Some("bystander"));
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn load_returns_exactly_the_last_state_of_any_json(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     let rich = json!({
@@ -40,7 +40,7 @@ async fn load_returns_exactly_the_last_state_of_any_json(cluster: TestCluster) {
     assert_eq!(load(&a, &key).await, Some(State::new()));
 }
 
-#[cluster_test(seeds = 2)]
+#[cluster_test]
 async fn each_save_returns_a_new_key_of_64_alphanumeric_characters(cluster: TestCluster) {
     let [store] = start(&cluster).await;
     let mut keys = BTreeSet::new();
@@ -51,7 +51,7 @@ async fn each_save_returns_a_new_key_of_64_alphanumeric_characters(cluster: Test
     }
 }
 
-#[cluster_test(seeds = 2)]
+#[cluster_test]
 async fn unknown_and_foreign_keys_identify_no_session(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     let other_store = app_with(SessionOptions::new().name("other"))(cluster.node(0)).await;
@@ -73,7 +73,7 @@ async fn unknown_and_foreign_keys_identify_no_session(cluster: TestCluster) {
     assert_eq!(load(&other_store, keys.last().unwrap()).await, Some(state("other")));
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_key_with_any_character_changed_identifies_no_session(cluster: TestCluster) {
     let [store] = start(&cluster).await;
     let key = login(&store, "ann").await;
@@ -84,7 +84,7 @@ async fn a_key_with_any_character_changed_identifies_no_session(cluster: TestClu
     }
 }
 
-#[cluster_test(seeds = 2)]
+#[cluster_test]
 async fn an_expired_key_stays_expired_and_update_issues_a_new_key(cluster: TestCluster) {
     let [a, b, c] = start(&cluster).await;
     let key = a.save(state("ann"), &Ttl::SECOND).await.unwrap();
@@ -101,7 +101,7 @@ async fn an_expired_key_stays_expired_and_update_issues_a_new_key(cluster: TestC
     assert_everywhere(&cluster, &issued, None);
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_ttl_of_zero_or_less_expires_the_session_even_where_the_clock_is_behind(cluster: TestCluster) {
     let [a, b, _] = start(&cluster).await;
     cluster.set_clock(2, cluster.now() - secs(60));
@@ -118,7 +118,7 @@ async fn a_ttl_of_zero_or_less_expires_the_session_even_where_the_clock_is_behin
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_save_directly_after_repeated_deletes_is_a_new_login(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     let old = login(&a, "ann").await;
@@ -129,7 +129,7 @@ async fn a_save_directly_after_repeated_deletes_is_a_new_login(cluster: TestClus
     assert_everywhere(&cluster, &old, None);
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_deploy_can_change_all_options_except_the_name(cluster: TestCluster) {
     let [a, _] = start(&cluster).await;
     let kept = login(&a, "ann").await;
@@ -142,7 +142,7 @@ async fn a_deploy_can_change_all_options_except_the_name(cluster: TestCluster) {
     assert_everywhere(&cluster, &update(&Calls::of(&cluster, cluster.app(0)), &ended, "bob").await, None);
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_logout_stays_final_after_all_replicas_were_replaced(cluster: TestCluster) {
     let [a, _, _] = start(&cluster).await;
     let key = login(&a, "ann").await;
@@ -152,7 +152,7 @@ async fn a_logout_stays_final_after_all_replicas_were_replaced(cluster: TestClus
     assert_everywhere(&cluster, &returned, None);
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_field_can_be_a_json_pointer(cluster: TestCluster) {
     let [a] = start(&cluster).await;
     for state in [
@@ -172,7 +172,7 @@ async fn a_field_can_be_a_json_pointer(cluster: TestCluster) {
     assert_eq!(a.store.end_matching(|_| true).await, Ok(1));
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn the_longest_ttl_ends_at_the_maximum_lifetime(cluster: TestCluster) {
     let [a] = start(&cluster).await;
     let key = login(&a, "ann").await;
@@ -183,7 +183,7 @@ async fn the_longest_ttl_ends_at_the_maximum_lifetime(cluster: TestCluster) {
     }
 }
 
-#[cluster_test(seeds = 2)]
+#[cluster_test]
 async fn a_key_that_update_issues_across_a_partition_does_not_revive_a_session(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     let expiring = a.save(state("ann"), &Ttl::SECOND).await.unwrap();

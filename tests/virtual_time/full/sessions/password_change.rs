@@ -41,7 +41,7 @@ async fn assert_only_the_new_cookie_works(sites: &[Site; 2], script: &str) {
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_login_in_the_same_request_works_in_each_order_of_the_calls(cluster: TestCluster) {
     let sites = start(&cluster).await;
     for script in SCRIPTS {
@@ -49,7 +49,7 @@ async fn a_login_in_the_same_request_works_in_each_order_of_the_calls(cluster: T
     }
 }
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 4)]
 async fn a_login_in_the_same_request_works_if_the_clocks_differ(cluster: TestCluster) {
     let sites = start(&cluster).await;
     cluster.set_clock(case(&cluster, &[0, 1]), cluster.now() - SKEW);
@@ -98,7 +98,7 @@ async fn a_login_in_the_same_request_works_in_a_stack_that_is_built_by_hand(clus
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_login_in_the_same_request_works_after_a_read_in_another_task(cluster: TestCluster) {
     let sites = start(&cluster).await;
     for script in ["spawned-read end=ann renew", "spawned-read renew end=ann"] {
@@ -107,12 +107,12 @@ async fn a_login_in_the_same_request_works_after_a_read_in_another_task(cluster:
 }
 
 /// An application repeats the call after an error.
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_login_in_the_same_request_works_after_two_calls(cluster: TestCluster) {
     assert_only_the_new_cookie_works(&start(&cluster).await, "end=ann end=ann renew user=ann").await;
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_password_reset_logs_in_a_browser_that_had_no_user(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     for script in ["end=ann renew user=ann", "renew end=ann user=ann", "end=ann user=ann"] {
@@ -124,7 +124,7 @@ async fn a_password_reset_logs_in_a_browser_that_had_no_user(cluster: TestCluste
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn the_session_of_the_request_ends_without_a_login(cluster: TestCluster) {
     let [a, _] = start(&cluster).await;
     for site in [a.sliding(Ttl::DAY), a] {
@@ -138,7 +138,7 @@ async fn the_session_of_the_request_ends_without_a_login(cluster: TestCluster) {
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_request_with_the_old_cookie_does_not_replace_the_new_cookie(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     for script in ["me", "cart=tea"] {
@@ -151,7 +151,7 @@ async fn a_request_with_the_old_cookie_does_not_replace_the_new_cookie(cluster: 
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_request_that_ends_another_user_does_not_save_its_own_ended_session(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     for ending in ["end=ann", "logout"] {
@@ -176,7 +176,7 @@ async fn a_login_in_the_same_request_works_with_the_middleware_of_the_store(clus
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_request_that_begins_before_the_login_and_ends_after_it_keeps_the_new_cookie(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     let [tower_a, tower_b] = [&a, &b].map(|site| Site::new(Adapter::Tower, site.store.clone()));
@@ -197,7 +197,7 @@ async fn a_request_that_begins_before_the_login_and_ends_after_it_keeps_the_new_
     }
 }
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 4)]
 async fn a_login_that_began_before_the_call_ends(cluster: TestCluster) {
     let sites = start::<2>(&cluster).await;
     let site = &sites[case(&cluster, &[0, 1])];
@@ -217,7 +217,7 @@ async fn a_login_that_began_before_the_call_ends(cluster: TestCluster) {
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_slow_login_ends_only_if_it_began_before_the_call(cluster: TestCluster) {
     let [site] = start(&cluster).await;
     site.store.end_where("user", "bob").await.unwrap();
@@ -229,7 +229,7 @@ async fn a_slow_login_ends_only_if_it_began_before_the_call(cluster: TestCluster
     assert_everywhere(&cluster, &bob.await.cookie_or(""), Some("bob"));
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_call_in_a_spawned_task_keeps_the_login_of_a_browser_that_had_no_user(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     for script in [
@@ -252,7 +252,7 @@ async fn a_call_in_a_spawned_task_keeps_the_login_of_a_browser_that_had_no_user(
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_call_in_a_spawned_task_spares_no_login_that_an_earlier_call_has_ended(cluster: TestCluster) {
     let [site] = start(&cluster).await;
     let thief = site.spawn("spawn wait=200 end=ann renew user=ann", "");
@@ -260,7 +260,7 @@ async fn a_call_in_a_spawned_task_spares_no_login_that_an_earlier_call_has_ended
     assert_everywhere(&cluster, &thief.await.cookie_or(""), None);
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_call_of_an_operator_spares_no_login(cluster: TestCluster) {
     let [site] = start(&cluster).await;
     let thief = site.spawn("wait=200 renew user=ann", "");
@@ -272,7 +272,7 @@ async fn a_call_of_an_operator_spares_no_login(cluster: TestCluster) {
 }
 
 /// The store cannot tell the second request from that of a thief.
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 4)]
 async fn a_change_that_is_submitted_twice_requires_a_new_login(cluster: TestCluster) {
     let sites = start::<2>(&cluster).await;
     let old = login(&sites[0], "ann").await;

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use super::browser::*;
 use super::*;
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn sessions_survive_a_rotation_of_the_cluster_key_and_a_stop_of_all_replicas(cluster: TestCluster) {
     let key = |byte| Key::from_bytes(&[byte; 32]).unwrap();
     let disks = [MemoryStore::new(), MemoryStore::new()];
@@ -91,7 +91,7 @@ fn a_power_failure_at_any_write_loses_no_confirmed_login_or_logout() {
     );
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_logout_is_on_the_disk_of_every_replica_when_it_returns(cluster: TestCluster) {
     let disks = [MemoryStore::new(), MemoryStore::new(), MemoryStore::new()];
     for disk in &disks {
@@ -118,7 +118,7 @@ async fn a_logout_is_on_the_disk_of_every_replica_when_it_returns(cluster: TestC
     }
 }
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 4)]
 async fn a_replica_whose_disk_fails_or_hangs_delays_one_logout_on_its_peers(cluster: TestCluster) {
     let disks = [MemoryStore::new(), MemoryStore::new()];
     let sites = [start_on(&cluster, &disks[0]).await, start_on(&cluster, &disks[1]).await];
@@ -148,7 +148,7 @@ async fn a_replica_whose_disk_fails_or_hangs_delays_one_logout_on_its_peers(clus
     assert_eq!(users(&sites, &cookie).await, "- -");
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_login_writes_a_few_kilobytes_however_many_sessions_exist(cluster: TestCluster) {
     let disk = MemoryStore::new();
     let replica = start_on(&cluster, &disk).await;
@@ -162,7 +162,7 @@ async fn a_login_writes_a_few_kilobytes_however_many_sessions_exist(cluster: Tes
     assert!((300..4000).contains(&average), "{average} bytes, including compactions");
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_release_with_a_tiny_budget_does_not_open_or_shrink_the_files(cluster: TestCluster) {
     let disk = MemoryStore::new();
     let replica = start_on(&cluster, &disk).await;
@@ -180,7 +180,7 @@ async fn a_release_with_a_tiny_budget_does_not_open_or_shrink_the_files(cluster:
     assert_eq!(users(&[start_on(&cluster, &disk).await], &cookies[0]).await, "ann");
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_first_login_leaves_no_revocation_and_does_not_wait_for_the_disk_of_a_peer(cluster: TestCluster) {
     let slow_disk = MemoryStore::new();
     let healthy = start_on(&cluster, &MemoryStore::new()).await;

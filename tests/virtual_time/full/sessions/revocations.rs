@@ -37,7 +37,7 @@ async fn log_out_many(cluster: &TestCluster, through: usize) {
     assert!(map.evictions - before.evictions > before.entries + 100 && map.bytes < BUDGET as u64, "{map:?}");
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_replica_that_returns_from_a_long_partition_revives_no_session(cluster: TestCluster) {
     let [a, _, isolated] = start_with(&cluster, options()).await;
     let idle = long_login(&a, "ann").await;
@@ -65,7 +65,7 @@ async fn a_replica_that_returns_from_a_long_partition_revives_no_session(cluster
     }
 }
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 4)]
 async fn an_old_file_revives_no_session(cluster: TestCluster) {
     let disks = [MemoryStore::new(), MemoryStore::new()];
     let start_on = async |disk: usize| {
@@ -100,7 +100,7 @@ async fn an_old_file_revives_no_session(cluster: TestCluster) {
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn an_isolated_replica_that_evicts_ends_only_the_sessions_that_it_has_logged_out(cluster: TestCluster) {
     let [a, _, isolated] = start_with(&cluster, options()).await;
     let ended = long_login(&a, "ann").await;
@@ -117,7 +117,7 @@ async fn an_isolated_replica_that_evicts_ends_only_the_sessions_that_it_has_logg
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_logout_on_a_quiet_isolated_replica_takes_effect_after_a_long_partition(cluster: TestCluster) {
     let [a, _, isolated] = start_with(&cluster, options()).await;
     let ended = long_login(&a, "ann").await;
@@ -149,7 +149,7 @@ async fn a_replica_that_returns_catches_up_before_it_decides_which_sessions_are_
     assert_everywhere(&cluster, &during, Some("joe"));
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_replica_that_has_evicted_sessions_for_its_small_budget_ends_none_of_them(cluster: TestCluster) {
     let [large] = start_with(&cluster, options()).await;
     cluster.start(1, app_with(options().max_bytes(32 << 10))).await;
@@ -173,7 +173,7 @@ async fn a_replica_that_has_evicted_sessions_for_its_small_budget_ends_none_of_t
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn an_old_file_that_starts_first_ends_no_session_that_was_extended_since(cluster: TestCluster) {
     let disks = [MemoryStore::new(), MemoryStore::new()];
     let start_on = async |disk: usize| {
@@ -199,7 +199,7 @@ async fn an_old_file_that_starts_first_ends_no_session_that_was_extended_since(c
     assert_everywhere(&cluster, &later, Some("joe"));
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_canary_with_a_short_lifetime_ends_no_older_session(cluster: TestCluster) {
     let [replica] = start_with(&cluster, options().max_revocation_bytes(4 * BUDGET)).await;
     let idle = long_login(&replica, "ann").await;
@@ -210,7 +210,7 @@ async fn a_canary_with_a_short_lifetime_ends_no_older_session(cluster: TestClust
     assert_eq!(user(&replica, &idle).await, "ann");
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn writes_that_raced_with_a_logout_stay_without_effect_after_the_eviction(cluster: TestCluster) {
     let sites: [_; 2] = start_with(&cluster, options()).await;
     let cookie = login(&sites[0], "ann").await;
@@ -230,7 +230,7 @@ async fn writes_that_raced_with_a_logout_stay_without_effect_after_the_eviction(
     assert_eq!(metrics(&cluster.node(0), "").entries, 0);
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_single_replica_does_not_recreate_a_session_whose_revocation_is_gone(cluster: TestCluster) {
     let [replica] = start_with(&cluster, options()).await;
     advance(&cluster, HOUR).await;
@@ -243,7 +243,7 @@ async fn a_single_replica_does_not_recreate_a_session_whose_revocation_is_gone(c
     assert_everywhere(&cluster, &kept, Some("bob"));
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_flood_of_anonymous_logouts_fails_no_login(cluster: TestCluster) {
     let sites: [_; 3] = start_with(&cluster, options()).await;
     let bystander = login(&sites[0], "bob").await;
@@ -271,7 +271,7 @@ async fn a_flood_of_anonymous_logouts_fails_no_login(cluster: TestCluster) {
     assert_eq!(sites[0].send("logout", &bystander).await.status, 401);
 }
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 4)]
 async fn made_up_cookies_fail_no_real_logout(cluster: TestCluster) {
     let [a, b] = start_with(&cluster, options()).await;
     let ann = login(&a, "ann").await;

@@ -24,7 +24,7 @@ async fn heal(cluster: &TestCluster) {
     cluster.run_for(SETTLE).await;
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_session_ends_during_a_slow_request_that_renews_it(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     for script in [
@@ -47,7 +47,7 @@ async fn a_session_ends_during_a_slow_request_that_renews_it(cluster: TestCluste
     }
 }
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 4)]
 async fn a_session_ends_while_it_is_renewed_in_a_loop_on_a_replica_with_another_clock(cluster: TestCluster) {
     let disks = [MemoryStore::new(), MemoryStore::new()];
     disks.iter().for_each(|disk| disk.slow(ms(5)));
@@ -75,7 +75,7 @@ async fn a_session_ends_while_it_is_renewed_in_a_loop_on_a_replica_with_another_
     }
 }
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 4)]
 async fn an_evicted_session_does_not_return_from_a_file_when_the_budget_is_raised(cluster: TestCluster) {
     let disks = [MemoryStore::new(), MemoryStore::new()];
     let on =
@@ -102,7 +102,7 @@ async fn an_evicted_session_does_not_return_from_a_file_when_the_budget_is_raise
     assert_everywhere(&cluster, &later, Some("ann"));
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn sessions_on_a_replica_that_returns_end_however_they_were_used(cluster: TestCluster) {
     let [a, b] = start_partitioned(&cluster, SessionOptions::new()).await;
     let bystander = login(&b, "bob").await;
@@ -127,7 +127,7 @@ async fn sessions_on_a_replica_that_returns_end_however_they_were_used(cluster: 
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_login_on_a_replica_that_lacks_the_rule_ends_unless_it_is_over_an_hour_later(cluster: TestCluster) {
     let [a, b] = start_partitioned(&cluster, SessionOptions::new()).await;
     let form = open_form(&b).await;
@@ -147,7 +147,7 @@ async fn a_login_on_a_replica_that_lacks_the_rule_ends_unless_it_is_over_an_hour
     }
 }
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 5)]
 async fn a_login_on_a_replica_that_has_the_rule_survives_changes_and_renewals(cluster: TestCluster) {
     let sites: [_; 2] = also_plain(&cluster, start(&cluster).await);
     cluster.set_clock(1, cluster.now() - SKEW);
@@ -164,7 +164,7 @@ async fn a_login_on_a_replica_that_has_the_rule_survives_changes_and_renewals(cl
     }
 }
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 4)]
 async fn a_second_call_ends_a_login_that_was_exempt_from_the_first(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     cluster.set_clock(case(&cluster, &[0, 1]), cluster.now() - SKEW);
@@ -179,7 +179,7 @@ async fn a_second_call_ends_a_login_that_was_exempt_from_the_first(cluster: Test
     assert_everywhere(&cluster, &later, Some("ann"));
 }
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 4)]
 async fn a_call_on_the_other_side_does_not_exempt_a_login_from_a_later_call(cluster: TestCluster) {
     let [a, b] = start_partitioned(&cluster, SessionOptions::new()).await;
     cluster.set_clock(0, cluster.now() - SKEW);
@@ -192,7 +192,7 @@ async fn a_call_on_the_other_side_does_not_exempt_a_login_from_a_later_call(clus
     assert_everywhere(&cluster, &stolen, None);
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_rule_matches_only_its_field_and_its_value(cluster: TestCluster) {
     let [a, b] = start_partitioned(&cluster, SessionOptions::new()).await;
     let b = calls::Calls::of(&cluster, b.store);
@@ -217,7 +217,7 @@ async fn a_rule_matches_only_its_field_and_its_value(cluster: TestCluster) {
     }
 }
 
-#[cluster_test(seeds = 6)]
+#[cluster_test(seeds = 4)]
 async fn a_rule_survives_a_power_failure_and_a_deploy_and_ends_a_session_in_an_old_file(
     cluster: TestCluster,
 ) {
@@ -250,7 +250,7 @@ async fn a_rule_survives_a_power_failure_and_a_deploy_and_ends_a_session_in_an_o
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_session_that_a_rule_has_ended_does_not_return_when_the_rule_expires(cluster: TestCluster) {
     let [a, b] = start_partitioned(&cluster, SessionOptions::new()).await;
     let b = b.with_ttl(Ttl::days(30));
@@ -267,7 +267,7 @@ async fn a_session_that_a_rule_has_ended_does_not_return_when_the_rule_expires(c
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_call_at_the_bound_on_rules_fails_and_still_ends_the_sessions(cluster: TestCluster) {
     let [a, b] = start_with(&cluster, SessionOptions::new().max_revocation_bytes(32 << 10)).await;
     let stolen = login(&b, "ann").await;
@@ -316,7 +316,7 @@ async fn the_value_of_a_rule_is_neither_sent_nor_saved(cluster: TestCluster) {
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_call_does_not_count_a_session_that_an_earlier_rule_has_ended(cluster: TestCluster) {
     let [a, b] = start_partitioned(&cluster, SessionOptions::new()).await;
     login(&b, "ann").await;
@@ -325,17 +325,19 @@ async fn a_call_does_not_count_a_session_that_an_earlier_rule_has_ended(cluster:
     assert_eq!(end(&b, "ann").await, 0);
 }
 
-/// `actix-session` 0.11 has each value as JSON text, which the store keeps if it has a 128-bit number.
+/// Versions up to 0.1.7 stored a value of `actix-session` 0.11 as raw text if it had a 128-bit number.
 #[cluster_test]
-async fn an_id_matches_as_a_number_and_as_text_beside_any_other_number(cluster: TestCluster) {
-    use actix_session_0_11::storage::SessionStore;
-
+async fn an_id_matches_as_a_number_and_as_text_also_within_a_raw_value(cluster: TestCluster) {
     let sites = start_partitioned(&cluster, SessionOptions::new()).await;
-    let save = async |site: &Site, id: &str, balance: &str| {
-        let state = [("user".to_owned(), format!(r#"{{"id":{id},"balance":{balance}}}"#))];
-        site.store.save(state.into(), &Ttl::DAY).await.unwrap()
-    };
     let large = u128::MAX.to_string();
+    let save = async |site: &Site, id: &str, balance: &str| {
+        let text = format!(r#"{{"id":{id},"balance":{balance}}}"#);
+        let user = if balance == large { serde_json::json!({ "$raw": text }) } else { text.parse().unwrap() };
+        let state = calls::State::from_iter([("user".to_owned(), user)]);
+
+        let store = calls::Calls::of(&cluster, site.store.clone());
+        (store.save(state.clone(), &Ttl::DAY).await.unwrap(), state)
+    };
     let mut sessions = Vec::new();
     for site in &sites {
         for balance in ["1", "1.50", &large] {
@@ -352,7 +354,8 @@ async fn an_id_matches_as_a_number_and_as_text_beside_any_other_number(cluster: 
     sessions.push((save(&sites[0], r#""42""#, &large).await, true));
 
     heal(&cluster).await;
-    for (number, (key, survives)) in sessions.iter().enumerate() {
-        assert_eq!(store.load(key).await.unwrap().is_some(), *survives, "session {number}");
+    let store = calls::Calls::of(&cluster, store.clone());
+    for (number, ((key, state), survives)) in sessions.into_iter().enumerate() {
+        assert_eq!(calls::load(&store, &key).await, survives.then_some(state), "session {number}");
     }
 }

@@ -9,17 +9,16 @@ use super::browser::start;
 use super::calls::{Calls, login};
 use super::*;
 
-/// The lineage and the secret of a key for each version of actix-session, and an ID for tower-sessions.
-type RandomParts = [String; 5];
+/// The lineage and the secret of a key for actix-session, and an ID for tower-sessions.
+type RandomParts = [String; 3];
 
 async fn random_parts(store: &ClusterSessionStore) -> RandomParts {
     let key = async |adapter| login(&Calls { adapter, store: store.clone() }, "ann").await;
-    let new = key(Adapter::Actix12).await;
-    let old = key(Adapter::Actix11).await;
+    let actix_key = key(Adapter::Actix).await;
     let id = key(Adapter::Tower).await;
 
     // The characters in between are the creation time.
-    [&new[..20], &new[34..], &old[..20], &old[34..], &id].map(str::to_owned)
+    [&actix_key[..20], &actix_key[34..], &id].map(str::to_owned)
 }
 
 /// Starts a node, and stops it after its first sessions.

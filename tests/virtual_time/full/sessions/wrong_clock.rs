@@ -5,7 +5,7 @@ use memberlist_tests::{cluster_test, ms, secs};
 use super::browser::{login, start_on, users};
 use super::*;
 
-#[cluster_test(seeds = 18)]
+#[cluster_test(seeds = 12)]
 async fn logins_succeed_once_a_wrong_clock_is_corrected_and_after_a_restart(cluster: TestCluster) {
     let disks = [MemoryStore::new(), MemoryStore::new(), MemoryStore::new()];
     let mut sites = Vec::new();

@@ -1,6 +1,8 @@
-//! The application of [`super::site`] for both versions of `actix-session`.
+//! The application of [`super::site`] for `actix-session`.
 
-use actix_memberlist_services::session::{self, ClusterSessionStore};
+use actix_memberlist_services::session::{ClusterSessionMiddleware, ClusterSessionStore};
+use actix_session::config::{PersistentSession, SessionMiddlewareBuilder, TtlExtensionPolicy};
+use actix_session::{Session, SessionMiddleware};
 use actix_web::cookie::Key;
 use actix_web::dev::{Service, ServiceResponse};
 use actix_web::test::{TestRequest, init_service};
@@ -38,100 +40,78 @@ macro_rules! serve {
     }};
 }
 
-/// Defines `worker` for one version of `actix-session`, whose crate is `$upstream`. The calling module must define
-/// `plain`, which returns the builder of the framework's own middleware.
-macro_rules! application {
-    ($upstream:ident, $middleware:ty) => {
-        use $upstream::Session;
-        use $upstream::config::{PersistentSession, SessionMiddlewareBuilder, TtlExtensionPolicy};
+type Builder = SessionMiddlewareBuilder<ClusterSessionStore>;
 
-        type Builder = SessionMiddlewareBuilder<ClusterSessionStore>;
-
-        /// Applies the steps of a script. Returns the body of the response, or `None` for status 401.
-        async fn apply(session: Session, script: Script) -> Option<String> {
-            let mut shown_field = "user";
-            for step in script.steps() {
-                match step {
-                    ("me" | "spawn" | "spawned-read" | "read" | "lazy" | "save" | "reload", _) => {}
-                    ("done" | "fail", _) => return Some(String::new()),
-                    ("remove", field) => _ = session.remove(field),
-                    ("end-all", _) => _ = script.store.end_all().await.unwrap(),
-                    (field @ ("user" | "cart"), value) => session.insert(field, value).unwrap(),
-                    ("show", field) => shown_field = field,
-                    ("renew", _) => session.renew(),
-                    ("clear", _) => session.clear(),
-                    ("logout", _) => session.purge(),
-                    ("end", user) => _ = script.store.end_where("user", user).await.unwrap(),
-                    ("spawned-end", user) => script.end_in_other_task(user).await,
-                    ("end-matching", user) => script.end_matching(user).await,
-                    ("wait", millis) => sleep(ms(millis.parse().unwrap())).await,
-                    ("auth", _) if session.get::<String>("user").unwrap().is_none() => return None,
-                    ("auth", _) => {}
-                    _ => panic!("unknown step {step:?}"),
-                }
-            }
-            session.get(shown_field).unwrap()
-        }
-
-        async fn handle(session: Session, script: web::ReqData<Script>) -> HttpResponse {
-            let is_spawned = script.has("spawn");
-            let fails = script.has("fail");
-            let work = apply(session, script.into_inner());
-            let body = if is_spawned { spawn(work).await.unwrap() } else { work.await };
-            if fails {
-                return HttpResponse::InternalServerError().finish();
-            }
-
-            let mut response = if body.is_some() { HttpResponse::Ok() } else { HttpResponse::Unauthorized() };
-            response.insert_header(("set-cookie", OTHER_COOKIE)).body(body.unwrap_or_default())
-        }
-
-        pub(in super::super) fn worker(store: &ClusterSessionStore, settings: Settings) -> Worker {
-            let configure = move |builder: Builder| {
-                let Some(ttl) = settings.ttl else { return builder };
-                let mut lifecycle = PersistentSession::default().session_ttl(ttl);
-                if settings.is_sliding {
-                    lifecycle = lifecycle.session_ttl_extension_policy(TtlExtensionPolicy::OnEveryRequest);
-                }
-                builder.session_lifecycle(lifecycle)
-            };
-
-            let app = App::new().default_service(web::to(handle));
-            if settings.is_plain {
-                let builder = plain(store, settings.key);
-                let middleware = configure(builder).build();
-                return serve!(app.wrap(middleware));
-            }
-
-            let mut middleware = <$middleware>::new(store).configure(configure);
-            if let Some(key) = settings.key {
-                middleware = middleware.cookie_key(key);
-            }
-            serve!(app.wrap(middleware))
-        }
-    };
-}
-
-pub mod v0_12 {
-    use super::*;
-
-    application!(actix_session, session::ClusterSessionMiddleware);
-
-    fn plain(store: &ClusterSessionStore, key: Option<Key>) -> Builder {
-        match key {
-            Some(key) => store.middleware_with_key(key),
-            None => store.middleware(),
+/// Applies the steps of a script. Returns the body of the response, or `None` for status 401.
+async fn apply(session: Session, script: Script) -> Option<String> {
+    let mut shown_field = "user";
+    for step in script.steps() {
+        match step {
+            ("me" | "spawn" | "spawned-read" | "read" | "lazy" | "save" | "reload", _) => {}
+            ("done" | "fail", _) => return Some(String::new()),
+            ("remove", field) => _ = session.remove(field),
+            ("end-all", _) => _ = script.store.end_all().await.unwrap(),
+            (field @ ("user" | "cart"), value) => session.insert(field, value).unwrap(),
+            ("show", field) => shown_field = field,
+            ("renew", _) => session.renew(),
+            ("clear", _) => session.clear(),
+            ("logout", _) => session.purge(),
+            ("end", user) => _ = script.store.end_where("user", user).await.unwrap(),
+            ("spawned-end", user) => script.end_in_other_task(user).await,
+            ("end-matching", user) => script.end_matching(user).await,
+            ("wait", millis) => sleep(ms(millis.parse().unwrap())).await,
+            ("auth", _) if session.get::<String>("user").unwrap().is_none() => return None,
+            ("auth", _) => {}
+            _ => panic!("unknown step {step:?}"),
         }
     }
+    session.get(shown_field).unwrap()
 }
 
-pub mod v0_11 {
-    use super::*;
+async fn handle(session: Session, script: web::ReqData<Script>) -> HttpResponse {
+    let is_spawned = script.has("spawn");
+    let fails = script.has("fail");
+    let work = apply(session, script.into_inner());
+    let body = if is_spawned { spawn(work).await.unwrap() } else { work.await };
+    if fails {
+        return HttpResponse::InternalServerError().finish();
+    }
 
-    application!(actix_session_0_11, session::actix_session_0_11::ClusterSessionMiddleware);
+    let mut response = if body.is_some() { HttpResponse::Ok() } else { HttpResponse::Unauthorized() };
+    response.insert_header(("set-cookie", OTHER_COOKIE)).body(body.unwrap_or_default())
+}
 
-    fn plain(store: &ClusterSessionStore, key: Option<Key>) -> Builder {
-        let key = key.unwrap_or_else(|| Key::from(&[1; 64]));
-        actix_session_0_11::SessionMiddleware::builder(store.clone(), key)
+pub(super) fn worker(store: &ClusterSessionStore, settings: Settings) -> Worker {
+    let configure = move |builder: Builder| {
+        let Some(ttl) = settings.ttl else { return builder };
+        let mut lifecycle = PersistentSession::default().session_ttl(ttl);
+        if settings.is_sliding {
+            lifecycle = lifecycle.session_ttl_extension_policy(TtlExtensionPolicy::OnEveryRequest);
+        }
+        builder.session_lifecycle(lifecycle)
+    };
+
+    let app = App::new().default_service(web::to(handle));
+    if settings.is_plain {
+        let builder = plain(store, settings.key, settings.is_by_hand);
+        let middleware = configure(builder).build();
+        return serve!(app.wrap(middleware));
+    }
+
+    let mut middleware = ClusterSessionMiddleware::new(store).configure(configure);
+    if let Some(key) = settings.key {
+        middleware = middleware.cookie_key(key);
+    }
+    serve!(app.wrap(middleware))
+}
+
+/// Returns the builder of the framework's own middleware.
+fn plain(store: &ClusterSessionStore, key: Option<Key>, is_by_hand: bool) -> Builder {
+    match key {
+        _ if is_by_hand => {
+            SessionMiddleware::builder(store.clone(), key.unwrap_or_else(|| Key::from(&[1; 64])))
+        }
+        Some(key) => store.middleware_with_key(key),
+        None => store.middleware(),
     }
 }

@@ -29,11 +29,11 @@ pub async fn start_on(cluster: &TestCluster, disk: &MemoryStore) -> Site {
     site
 }
 
-/// Lets a test with six seeds also cover [`Site::plain`]. The first three seeds keep the sites as they are. The fourth
-/// seed uses `store.middleware()`, and the next two use the plain middlewares of the other adapters.
+/// Lets a test with five seeds also cover [`Site::plain`]. The first two seeds keep the sites as they are. The third
+/// uses `store.middleware()`, the fourth the layer of `tower-sessions`, and the fifth `SessionMiddleware::builder`.
 pub fn also_plain<const N: usize>(cluster: &TestCluster, sites: [Site; N]) -> [Site; N] {
-    let is_plain = case(cluster, &[false, true]);
-    if is_plain { sites.map(|site| site.plain()) } else { sites }
+    let variants: [fn(Site) -> Site; 3] = [|site| site, |site| site.plain(), |site| site.plain().by_hand()];
+    sites.map(case(cluster, &variants))
 }
 
 /// Sends a request that must succeed and set a cookie. Returns that cookie.

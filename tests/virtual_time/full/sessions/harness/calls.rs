@@ -1,10 +1,8 @@
 //! Direct calls of each adapter's `SessionStore`, for the keys, states and errors that a middleware hides.
 
-use std::collections::HashMap;
 use std::error::Error;
 
-use actix_session::storage::SessionStore as Actix12;
-use actix_session_0_11::storage::SessionStore as Actix11;
+use actix_session::storage::SessionStore as Actix;
 use tower_sessions::SessionStore as Tower;
 use tower_sessions::cookie::time::OffsetDateTime;
 use tower_sessions::session::{Id, Record};
@@ -30,16 +28,6 @@ fn key_from<K: TryFrom<String, Error: Debug>>(key: &str) -> K {
     key.to_owned().try_into().expect("a short key")
 }
 
-/// Converts a state to the form of `actix-session` 0.11, in which each value is a string of JSON.
-fn to_json_strings(state: State) -> HashMap<String, String> {
-    state.into_iter().map(|(field, value)| (field, value.to_string())).collect()
-}
-
-/// The inverse of [`to_json_strings`].
-fn from_json_strings(state: HashMap<String, String>) -> Outcome<State> {
-    state.into_iter().map(|(field, json)| Ok((field, json.parse()?))).collect()
-}
-
 fn record(id: Id, state: State, ttl: &Ttl) -> Record {
     let expiry_date = OffsetDateTime::now_utc().saturating_add(*ttl);
     Record { id, data: state.into_iter().collect(), expiry_date }
@@ -52,8 +40,7 @@ impl Calls {
 
     pub async fn save(&self, state: State, ttl: &Ttl) -> Outcome<String> {
         Ok(match self.adapter {
-            Adapter::Actix12 => Actix12::save(&self.store, state, ttl).await?.into(),
-            Adapter::Actix11 => Actix11::save(&self.store, to_json_strings(state), ttl).await?.into(),
+            Adapter::Actix => Actix::save(&self.store, state, ttl).await?.into(),
             Adapter::Tower => {
                 let mut record = record(Id(0), state, ttl);
                 Tower::create(&self.store, &mut record).await?;
@@ -64,11 +51,7 @@ impl Calls {
 
     pub async fn load(&self, key: &str) -> Outcome<Option<State>> {
         Ok(match self.adapter {
-            Adapter::Actix12 => Actix12::load(&self.store, &key_from(key)).await?,
-            Adapter::Actix11 => {
-                let state = Actix11::load(&self.store, &key_from(key)).await?;
-                state.map(from_json_strings).transpose()?
-            }
+            Adapter::Actix => Actix::load(&self.store, &key_from(key)).await?,
             Adapter::Tower => {
                 // The middleware ignores a malformed ID.
                 let Ok(id) = key.parse() else { return Ok(None) };
@@ -80,10 +63,7 @@ impl Calls {
 
     pub async fn update(&self, key: &str, state: State, ttl: &Ttl) -> Outcome<String> {
         Ok(match self.adapter {
-            Adapter::Actix12 => Actix12::update(&self.store, key_from(key), state, ttl).await?.into(),
-            Adapter::Actix11 => {
-                Actix11::update(&self.store, key_from(key), to_json_strings(state), ttl).await?.into()
-            }
+            Adapter::Actix => Actix::update(&self.store, key_from(key), state, ttl).await?.into(),
             Adapter::Tower => {
                 let record = record(key.parse().unwrap(), state, ttl);
                 Tower::save(&self.store, &record).await?;
@@ -94,8 +74,7 @@ impl Calls {
 
     pub async fn update_ttl(&self, key: &str, ttl: &Ttl) -> Outcome<()> {
         let result = match self.adapter {
-            Adapter::Actix12 => Actix12::update_ttl(&self.store, &key_from(key), ttl).await,
-            Adapter::Actix11 => Actix11::update_ttl(&self.store, &key_from(key), ttl).await,
+            Adapter::Actix => Actix::update_ttl(&self.store, &key_from(key), ttl).await,
             Adapter::Tower => {
                 let state = self.load(key).await?.unwrap_or_default();
                 self.update(key, state, ttl).await?;
@@ -107,8 +86,7 @@ impl Calls {
 
     pub async fn delete(&self, key: &str) -> Outcome<()> {
         let result = match self.adapter {
-            Adapter::Actix12 => Actix12::delete(&self.store, &key_from(key)).await,
-            Adapter::Actix11 => Actix11::delete(&self.store, &key_from(key)).await,
+            Adapter::Actix => Actix::delete(&self.store, &key_from(key)).await,
             Adapter::Tower => return Ok(Tower::delete(&self.store, &key.parse().unwrap()).await?),
         };
         Ok(result.map_err(|error| error.downcast::<SessionError>().expect("a SessionError"))?)

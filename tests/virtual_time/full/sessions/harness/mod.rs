@@ -1,5 +1,5 @@
 //! Runs one body of a test through each adapter. The seed of the test selects the adapter, so a test needs at least
-//! three seeds. With two seeds, it covers only the two versions of `actix-session`.
+//! two seeds. With one seed, it covers only `actix-session`.
 
 use actix_memberlist::testing::TestCluster;
 
@@ -9,23 +9,22 @@ pub mod calls;
 pub mod site;
 mod tower;
 
-/// The session library in front of the store: `actix-session` 0.12 or 0.11, or `tower-sessions`.
+/// The session library in front of the store: `actix-session` or `tower-sessions`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Adapter {
-    Actix12,
-    Actix11,
+    Actix,
     Tower,
 }
 
 impl Adapter {
-    pub const ALL: [Self; 3] = [Self::Actix12, Self::Actix11, Self::Tower];
+    pub const ALL: [Self; 2] = [Self::Actix, Self::Tower];
 
     pub fn of(cluster: &TestCluster) -> Self {
         Self::ALL[cluster.seed() as usize % Self::ALL.len()]
     }
 }
 
-/// Returns the case that the seed selects. Three seeds for each case cover all combinations with the adapters.
+/// Returns the case that the seed selects. Two seeds for each case cover all combinations with the adapters.
 pub fn case<T: Clone>(cluster: &TestCluster, cases: &[T]) -> T {
     let round = cluster.seed() as usize / Adapter::ALL.len();
     cases[round % cases.len()].clone()

@@ -156,12 +156,13 @@ impl Site {
         self.with(Settings { ttl: Some(ttl), is_sliding: true, ..self.settings.clone() })
     }
 
-    /// Uses the framework's middleware alone. For `actix-session` 0.12, that is `store.middleware()`.
+    /// Uses the framework's middleware alone. For `actix-session`, that is `store.middleware()`.
     pub fn plain(&self) -> Self {
         self.with(Settings { is_plain: true, ..self.settings.clone() })
     }
 
     /// Puts a `ClusterSessionLayer` around the layer of `tower-sessions`, instead of using `store.layer()`.
+    /// With [`plain`](Self::plain), passes the store to `SessionMiddleware::builder` of `actix-session`.
     pub fn by_hand(&self) -> Self {
         self.with(Settings { is_by_hand: true, ..self.settings.clone() })
     }
@@ -179,8 +180,7 @@ impl Site {
     /// Serves a request in the caller's task. An empty `cookie` is not sent.
     pub fn send(&self, script: &str, cookie: &str) -> PendingResponse {
         let worker = self.worker.get_or_init(|| match self.adapter {
-            Adapter::Actix12 => actix::v0_12::worker(&self.store, self.settings.clone()),
-            Adapter::Actix11 => actix::v0_11::worker(&self.store, self.settings.clone()),
+            Adapter::Actix => actix::worker(&self.store, self.settings.clone()),
             Adapter::Tower => tower::worker(&self.store, &self.settings),
         });
 

@@ -1,5 +1,5 @@
-//! A replica of version 0.1.4 drops the stamp that exempts a session from the rules of `end_where`. Version
-//! 0.1.5 records no exemption from the rule of `end_all`. A later release may add fields.
+//! The stored records of other releases. Those of version 0.1.4 lack the stamp that exempts a session from the rules of
+//! `end_where`. Those of 0.1.5 have no exemption from the rule of `end_all`. A later release may add fields.
 
 use actix_memberlist::{Json, MapOptions, SharedMap};
 use memberlist_tests::{cluster_test, secs};
@@ -45,7 +45,7 @@ async fn rewrite(cluster: &TestCluster, change: impl Fn(&mut calls::State)) {
     cluster.terminate(number, secs(5)).await;
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn an_erased_stamp_logs_nobody_out(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     cluster.set_clock(1, cluster.now() - SKEW);
@@ -65,7 +65,7 @@ async fn an_erased_stamp_logs_nobody_out(cluster: TestCluster) {
     cookies.iter().for_each(|cookie| assert_everywhere(&cluster, cookie, None));
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_rule_ends_a_session_without_a_stamp_that_is_over_an_hour_older(cluster: TestCluster) {
     let disk = MemoryStore::new();
     let old = start_on(&cluster, &disk).await;
@@ -84,7 +84,7 @@ async fn a_rule_ends_a_session_without_a_stamp_that_is_over_an_hour_older(cluste
     assert_everywhere(&cluster, &younger, Some("ann"));
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn end_all_ends_only_the_earlier_logins_of_version_0_1_5(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     cluster.partition(&[0], &[1]);
@@ -101,7 +101,7 @@ async fn end_all_ends_only_the_earlier_logins_of_version_0_1_5(cluster: TestClus
     assert_everywhere(&cluster, &renew(&b, &later).await, Some("bob"));
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 2)]
 async fn a_field_of_a_later_release_is_ignored_in_both_entries_of_a_session(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     let unextended = login(&a, "ann").await;

@@ -1,5 +1,4 @@
-//! The store and the middleware for one version of `actix-session`. The module of each version includes this
-//! file, and provides the crate as `upstream` and the conversions of its `SessionState`.
+//! The middleware that wraps the middleware of `actix-session`.
 //!
 //! A request passes through three services:
 //!
@@ -13,6 +12,8 @@ use std::future::{Ready, ready};
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
+use actix_session::config::{BrowserSession, SessionMiddlewareBuilder};
+use actix_session::{SessionExt, SessionMiddleware, SessionStatus};
 use actix_web::body::MessageBody;
 use actix_web::cookie::Key;
 use actix_web::cookie::time::Duration as Ttl;
@@ -21,63 +22,17 @@ use actix_web::http::header::COOKIE;
 use futures_util::FutureExt;
 use futures_util::future::{Inspect, LocalBoxFuture};
 
-use super::upstream::config::{BrowserSession, SessionMiddlewareBuilder};
-use super::upstream::storage::{LoadError, SaveError, SessionKey, SessionStore, UpdateError};
-use super::upstream::{SessionExt, SessionMiddleware, SessionStatus};
-use super::{SessionState, from_state, into_state};
-use crate::session::actix::Adapter;
-use crate::session::actix::cookies::{correct_response, record_response, session_created, unavailable};
+use super::cookies::{correct_response, record_response, session_created, unavailable};
 use crate::session::cookie_key::Secret;
 use crate::session::request::{Intent, Request};
 use crate::session::store::{Caller, ClusterSessionStore};
 
-pub(super) type Builder = SessionMiddlewareBuilder<ClusterSessionStore>;
+type Builder = SessionMiddlewareBuilder<ClusterSessionStore>;
 
 type Response<B> = actix_web::Result<ServiceResponse<B>>;
 
-// The writes are boxed, because the middleware allocates and copies the largest of these futures for every request.
-impl SessionStore for ClusterSessionStore {
-    async fn load(&self, key: &SessionKey) -> Result<Option<SessionState>, LoadError> {
-        let adapter = Adapter::of(self);
-        let result = adapter.load(key.as_ref()).await;
-        let state = result.map_err(|error| LoadError::Other(adapter.report(error)))?;
-        Ok(state.map(from_state))
-    }
-
-    async fn save(&self, state: SessionState, ttl: &Ttl) -> Result<SessionKey, SaveError> {
-        let adapter = Adapter::of(self);
-        let result = Box::pin(adapter.save(into_state(state), ttl)).await;
-        let new_key = result.map_err(|error| SaveError::Other(adapter.report(error)))?;
-        SessionKey::try_from(new_key).map_err(|error| SaveError::Other(error.into()))
-    }
-
-    async fn update(
-        &self,
-        key: SessionKey,
-        state: SessionState,
-        ttl: &Ttl,
-    ) -> Result<SessionKey, UpdateError> {
-        let adapter = Adapter::of(self);
-        let result = Box::pin(adapter.update(key.into(), into_state(state), ttl)).await;
-        let new_key = result.map_err(|error| UpdateError::Other(adapter.report(error)))?;
-        SessionKey::try_from(new_key).map_err(|error| UpdateError::Other(error.into()))
-    }
-
-    async fn update_ttl(&self, key: &SessionKey, ttl: &Ttl) -> anyhow::Result<()> {
-        let adapter = Adapter::of(self);
-        let result = Box::pin(adapter.update_ttl(key.as_ref(), ttl)).await;
-        result.map_err(|error| adapter.report(error))
-    }
-
-    async fn delete(&self, key: &SessionKey) -> anyhow::Result<()> {
-        let adapter = Adapter::of(self);
-        let result = Box::pin(adapter.delete(key.as_ref())).await;
-        result.map_err(|error| adapter.report(error))
-    }
-}
-
 /// Returns a builder whose sessions have the store's TTL.
-pub(super) fn builder(store: ClusterSessionStore, key: Key) -> Builder {
+pub(in crate::session) fn builder(store: ClusterSessionStore, key: Key) -> Builder {
     let ttl = Ttl::try_from(store.sessions.options.ttl).unwrap_or(Ttl::MAX);
     SessionMiddleware::builder(store, key).session_lifecycle(BrowserSession::default().state_ttl(ttl))
 }
