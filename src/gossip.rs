@@ -228,12 +228,6 @@ impl<T> Gossip<T> {
         self.announcements.add(local_id, id);
     }
 
-    /// Discards all pending announcements of received broadcasts. Call this when any member uses a protocol
-    /// version that does not support announcements.
-    pub fn forget_announcements(&mut self) {
-        self.announcements.clear();
-    }
-
     /// Returns `true` if nothing is queued.
     pub fn is_empty(&self) -> bool {
         self.queues.updates.is_empty() && self.queues.users.is_empty()
@@ -356,17 +350,16 @@ pub enum Piggyback {
 /// Selects the members to send gossip to in one round. The candidates are alive and suspect members. Members
 /// that were recently declared dead are candidates too, so that they get a chance to refute.
 pub fn targets<R: Rng + ?Sized>(view: &View, config: &Config, now: Instant, rng: &mut R) -> Vec<Arc<Member>> {
-    sample(view, config, config.gossip_nodes, now, rng, |_| true)
+    sample(view, config, config.gossip_nodes, now, rng)
 }
 
-/// Returns up to `count` random members that are eligible for gossip and satisfy `filter`.
+/// Returns up to `count` random members that are eligible for gossip.
 fn sample<R: Rng + ?Sized>(
     view: &View,
     config: &Config,
     count: usize,
     now: Instant,
     rng: &mut R,
-    filter: impl Fn(&Member) -> bool,
 ) -> Vec<Arc<Member>> {
     let local = view.local().clone();
     view.members().sample(count, rng, |member| {
@@ -377,7 +370,7 @@ fn sample<R: Rng + ?Sized>(
             }
             MemberState::Left => false,
         };
-        is_eligible && member.id != local.id && filter(member)
+        is_eligible && member.id != local.id
     })
 }
 

@@ -56,6 +56,9 @@ mod tests;
 pub use self::capabilities::Wire;
 pub use self::error::WireError;
 
+/// The version of the native protocol that 0.1.7 has. Every member has at least this version.
+const BASELINE_VERSION: u8 = 5;
+
 impl Wire {
     /// Encodes a message at the start of `buffer` and returns the encoded length.
     ///
@@ -179,33 +182,9 @@ impl Wire {
         self == Self::Native || versions.protocol.max >= 4
     }
 
-    /// Returns whether a member supports version 2 of the native protocol. Version 2 adds two features:
-    /// relayed broadcasts, and separate flow control for each message kind.
-    pub fn has_version_2(self, versions: Versions) -> bool {
-        self == Self::Native && versions.protocol.max >= 2
-    }
-
-    /// Returns whether a member supports version 3 of the native protocol. Version 3 adds two features:
-    /// request deadlines that are expressed on the receiver's clock, and the exchange of message schemas over
-    /// links.
-    pub fn has_version_3(self, versions: Versions) -> bool {
-        self == Self::Native && versions.protocol.max >= 3
-    }
-
-    /// Returns whether a member supports version 4 of the native protocol. Version 4 adds:
-    ///
-    /// - [Fingerprints](tagged_kind) in datagrams and broadcasts.
-    /// - Schemas in uploads and shared states.
-    /// - [Trace contexts](link::TraceFrame) on links.
-    /// - [Packet streams](packet_stream).
-    pub fn has_version_4(self, versions: Versions) -> bool {
-        self == Self::Native && versions.protocol.max >= 4
-    }
-
-    /// Returns whether a member supports version 5 of the native protocol. Such a member reports whether it
-    /// has ever joined a cluster, and notifies the other holders of a shared map when its copy is synced.
-    pub fn has_version_5(self, versions: Versions) -> bool {
-        self == Self::Native && versions.protocol.max >= 5
+    /// Returns whether a node that advertises `versions` runs a release that this node cannot work with.
+    pub fn is_too_old(self, versions: Versions) -> bool {
+        self == Self::Native && versions.protocol.max < BASELINE_VERSION
     }
 
     /// Creates the ID of a starting node. If the format supports instances, the ID includes a random

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::shared_value::Change;
 use crate::maps::replicator::Replicator;
-use crate::maps::{legacy, wire};
+use crate::maps::wire;
 use crate::membership::delegates::shared_states::SCHEMAS;
 use crate::messaging::address::watch::FindEnded;
 use crate::messaging::dispatch::established::IsEstablished;
@@ -43,10 +43,8 @@ fn node_messages_are_compatible_with_the_latest_release() {
 }
 
 fn add_maps(catalog: &mut Catalog) {
-    message!(catalog, legacy::Changes);
-    message!(catalog, legacy::HandOver);
-    message!(catalog, legacy::Pull);
     message!(catalog, wire::Announce);
+    message!(catalog, wire::Changes);
     message!(catalog, wire::Compare);
     message!(catalog, wire::Confirm);
     message!(catalog, wire::Fetch);

@@ -21,7 +21,7 @@ use memberlist_protocol::membership::{Member, MemberMap, MemberState, NodeId, Vi
 use memberlist_protocol::sync::differences;
 use memberlist_protocol::wire::encryption::{Encryption, KeyShare, MAX_RECORD, Opening, StreamEnd, TAG};
 use memberlist_protocol::wire::key_rotation::{MAX_ORDER, MAX_STANDING};
-use memberlist_protocol::wire::link::{ClockFrame, Frame, MessageKind, TypeFrame};
+use memberlist_protocol::wire::link::{DeliveryMode, Frame, MessageFrame, TypeFrame};
 use memberlist_protocol::wire::message::Remembered;
 use memberlist_protocol::wire::packet::header::{Envelope, MAX_LABEL, PacketHeader, check_wire};
 use memberlist_protocol::wire::packet::{Labels, PacketCodec};
@@ -106,8 +106,11 @@ fn frames(mut bytes: &[u8]) {
             of.write(&mut written);
             assert_eq!(written[link::LENGTH..], *body);
         }
-        if let Some(Ok(frame)) = ClockFrame::read(body) {
-            let payload = if let ClockFrame::Request { payload, .. } = frame { payload } else { &[] };
+        if let Some(Ok(frame)) = MessageFrame::read(body) {
+            let payload = frame.payload;
+            if frame.mode == DeliveryMode::Broadcast {
+                address(payload);
+            }
             let mut out = Vec::new();
             frame.begin(payload.len(), &mut out);
             assert!(out.len() <= link::MAX_AROUND);
@@ -127,7 +130,7 @@ fn frames(mut bytes: &[u8]) {
 
 fn one(frame: Frame<'_>, body: &[u8]) {
     let payload = match frame {
-        Frame::Message { payload, .. } | Frame::Answer { payload, .. } => payload,
+        Frame::Answer { payload, .. } => payload,
         Frame::Ack { refused, .. } => {
             again(refused, link::refused, |list| {
                 let mut out = Vec::new();
@@ -138,9 +141,6 @@ fn one(frame: Frame<'_>, body: &[u8]) {
         }
         _ => &[],
     };
-    if let Frame::Message { what: MessageKind::Broadcast, payload, .. } = frame {
-        address(payload);
-    }
     let mut out = Vec::new();
     link::begin(&frame, payload.len(), &mut out);
     if !matches!(frame, Frame::Ack { .. }) {

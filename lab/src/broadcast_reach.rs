@@ -1,4 +1,4 @@
-//! Measures the coverage, latency and packet cost of broadcasts for each dissemination method.
+//! Measures the coverage, latency and packet cost of broadcasts.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,21 +20,6 @@ const BROADCAST_INTERVAL: Duration = ms(1500);
 
 /// Time to wait after the last broadcast.
 const SETTLE_TIME: Duration = secs(10);
-
-/// A dissemination method for broadcasts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
-    /// Members relay the broadcast immediately.
-    Relays,
-    /// The broadcast spreads in gossip rounds, as with memberlist's queue. A single member on protocol
-    /// version 1 forces this method.
-    Gossip,
-}
-
-impl Way {
-    /// All dissemination methods.
-    pub const ALL: [Self; 2] = [Self::Relays, Self::Gossip];
-}
 
 /// The fault injected during the measurement.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -82,21 +67,8 @@ struct Run {
 
 /// Starts `nodes` nodes and sends `broadcasts` broadcasts from random nodes. `loss` is the fraction of
 /// packets dropped.
-pub async fn reach(
-    way: Way,
-    nodes: usize,
-    loss: f64,
-    trouble: Trouble,
-    broadcasts: usize,
-    seed: u64,
-) -> Reach {
-    let mut fleet = Fleet::of(nodes, seed, Config::lan()).await;
-    if way == Way::Gossip {
-        let (at, seeds) = (fleet.addr(nodes), [fleet.addr(0).to_string()]);
-        let old = fleet.builder(nodes).bind_addr(at).seeds(seeds).of_version_1().start().await;
-        fleet.add(nodes, old.expect("node should start"));
-        assert!(fleet.settle(secs(60)).await.is_some(), "the version 1 node did not join");
-    }
+pub async fn reach(nodes: usize, loss: f64, trouble: Trouble, broadcasts: usize, seed: u64) -> Reach {
+    let fleet = Fleet::of(nodes, seed, Config::lan()).await;
     let arrivals = Arrivals::default();
     (0..nodes).for_each(|i| arrivals.listen(i, fleet.node(i)));
     while fleet.running().any(|(_, node)| node.metrics().broadcasts_queued > 0) {

@@ -432,10 +432,6 @@ impl Detector {
         }
 
         // The member is on probation: it has refuted its death, but flap damping still lists it as dead.
-        // A member with a protocol version below 4 would only repeat the refutation.
-        if !self.config.wire.has_version_4(member.versions) {
-            return None;
-        }
         let local_name = view.local().id.shared_name();
         let notice = Dead::declared_by(local_name, &member.id, member.incarnation, Evidence::Probation);
         Some(Message::Dead(notice))

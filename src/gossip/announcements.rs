@@ -60,10 +60,6 @@ impl Announcements {
         }
     }
 
-    pub(super) fn clear(&mut self) {
-        self.waiting.clear();
-    }
-
     /// Reserves space for announcements before a packet is filled. Space is reserved only in every second
     /// packet, because some membership updates need a whole packet.
     pub(super) fn keep_room(&mut self, packer: &mut Packer<'_>) {

@@ -173,24 +173,24 @@ impl<T> Relays<T> {
     /// Without this advance update, each node on a broadcast's path would have to update its ring before
     /// relaying. That would slow the broadcast down.
     pub fn keep_ready(&mut self, view: &View, config: &Config) {
-        if view.members().is_large() {
-            self.ring.follow(view, config.wire);
+        if config.wire.has_relays() && view.members().is_large() {
+            self.ring.follow(view);
         }
     }
 
-    /// Returns `true` if this node's broadcasts can be sent along the relay tree. All members must support
-    /// relaying. Gossip and probes must also be enabled, because their packets are used to repair losses.
+    /// Returns `true` if this node's broadcasts can be sent along the relay tree. The node must have a peer.
+    /// Gossip and probes must also be enabled, because their packets are used to repair losses.
     ///
     /// If they are enabled, this also updates the hash ring to match `view`.
     pub fn are_on(&mut self, view: &View, config: &Config) -> bool {
         let is_gossip_enabled = config.gossip_nodes > 0 && !config.gossip_interval.is_zero();
         let is_probing_enabled = !config.probe_interval.is_zero();
-        if !is_gossip_enabled || !is_probing_enabled {
+        if !config.wire.has_relays() || !is_gossip_enabled || !is_probing_enabled {
             return false;
         }
 
-        self.ring.follow(view, config.wire);
-        self.ring.is_complete()
+        self.ring.follow(view);
+        self.ring.has_peers()
     }
 
     /// Consumes one token from the relay rate limiter. Returns `false` if the limit of [`MAX_PER_SECOND`]
@@ -375,7 +375,7 @@ impl<T> Relays<T> {
             // forms.
             return;
         }
-        self.ring.follow(context.view, context.config.wire);
+        self.ring.follow(context.view);
 
         // These steps put their messages into the outbox, which is sent below. `relay_adopted` adds to
         // `queued`, so it must precede `relay_queued`.
@@ -506,15 +506,7 @@ impl<T> Relays<T> {
         self.announce_at = None;
         let ids = std::mem::take(&mut self.unannounced);
 
-        let supports_relays = |member: &Member| context.config.wire.has_version_2(member.versions);
-        let targets = super::sample(
-            context.view,
-            context.config,
-            ANNOUNCE_FANOUT,
-            context.now,
-            context.rng,
-            supports_relays,
-        );
+        let targets = super::sample(context.view, context.config, ANNOUNCE_FANOUT, context.now, context.rng);
         for member in targets {
             self.outbox.for_member(&member).announcements.extend(ids.iter().cloned());
         }

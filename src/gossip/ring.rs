@@ -13,7 +13,6 @@ use rand::{Rng, RngExt};
 use siphasher::sip::SipHasher13;
 
 use crate::membership::{Member, MemberState, NodeId, View};
-use crate::wire::Wire;
 
 mod places;
 
@@ -93,30 +92,23 @@ pub struct Ring {
     /// The local node's position.
     local_place: u64,
     places: Places,
-    /// Whether all alive and suspect members support relayed broadcasts.
-    complete: bool,
 }
 
 impl Ring {
-    /// Updates the ring to match `view`. Members that do not support relayed broadcasts are omitted.
-    pub fn follow(&mut self, view: &View, wire: Wire) {
+    /// Updates the ring to match `view`.
+    pub fn follow(&mut self, view: &View) {
         if self.rev == Some(view.rev()) {
             return;
         }
 
-        let supports_relays = |member: &Member| wire.has_version_2(member.versions);
-        self.places.update(view, |member| member.state.is_present() && supports_relays(member));
-
-        // `places` omits the local node.
-        let local = view.local();
-        self.complete = supports_relays(local) && self.places.len() + 1 >= view.alive_count();
-        self.local_place = place(&local.id);
+        self.places.update(view, |member| member.state.is_present());
+        self.local_place = place(&view.local().id);
         self.rev = Some(view.rev());
     }
 
-    /// Returns `true` if there is at least one peer and all members support relayed broadcasts.
-    pub fn is_complete(&self) -> bool {
-        self.complete && !self.places.is_empty()
+    /// Returns `true` if the ring has at least one peer.
+    pub fn has_peers(&self) -> bool {
+        !self.places.is_empty()
     }
 
     /// Returns the local node's position on the hash ring.
@@ -245,7 +237,7 @@ mod tests {
     use rand::rngs::Xoshiro256PlusPlus;
 
     use super::*;
-    use crate::membership::{MemberMap, Versions};
+    use crate::membership::MemberMap;
 
     fn member(index: usize) -> Member {
         let id = NodeId::new(format!("n{index}"), 7);
@@ -261,7 +253,7 @@ mod tests {
         }
 
         let mut ring = Ring::default();
-        ring.follow(&View::new(1, Arc::new(member(own)), map), Wire::Native);
+        ring.follow(&View::new(1, Arc::new(member(own)), map));
         ring
     }
 
@@ -384,7 +376,7 @@ mod tests {
             members.put(Arc::new(member));
         }
         let mut ring = Ring::default();
-        ring.follow(&View::new(1, Arc::new(member(0)), members), Wire::Native);
+        ring.follow(&View::new(1, Arc::new(member(0)), members));
 
         let all = Segment::all_but(ring.own());
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
@@ -404,22 +396,5 @@ mod tests {
             assert_eq!(turns.collect::<BTreeSet<_>>(), inside);
         }
         assert!(ring.substitute(Segment::only(5), &member(1).id).is_none());
-    }
-
-    #[test]
-    fn a_ring_with_a_member_of_an_older_version_is_not_complete() {
-        let mut members = MemberMap::new(3);
-        for index in 0..3 {
-            members.put(Arc::new(member(index)));
-        }
-        let (mut ring, local) = (Ring::default(), Arc::new(member(0)));
-        ring.follow(&View::new(1, local.clone(), members.clone()), Wire::Native);
-        assert!(ring.is_complete());
-        let mut old = member(7);
-        old.versions = Versions::from_bytes([1, 1, 1, 0, 0, 0]);
-        members.put(Arc::new(old));
-        ring.follow(&View::new(2, local, members), Wire::Native);
-        assert!(!ring.is_complete());
-        assert_eq!(ring.places.len(), 2, "the other peers stay on the ring");
     }
 }

@@ -326,7 +326,7 @@ impl<'a, K, V> Entry<'a, K, V> {
     }
 }
 
-// Released types contain this map, and must keep the auto traits that they had with a `BTreeMap`.
+// Public types contain this map, and need the auto traits that a `BTreeMap` would give them.
 impl<K, V> Unpin for SortedMap<K, V> {}
 impl<K: RefUnwindSafe, V: RefUnwindSafe> UnwindSafe for SortedMap<K, V> {}
 

@@ -205,7 +205,6 @@ impl Member {
     ///
     /// Returns `None` in each of these cases:
     ///
-    /// - The member runs version 0.1.0 of this library.
     /// - The member uses HashiCorp's wire format.
     /// - The member's tags and metadata leave no space for the start time in its alive message.
     pub fn started(&self) -> Option<SystemTime> {
@@ -355,7 +354,7 @@ mod tests {
         member.tags = tags.clone().into();
         let packed = PackedTags::of(&member);
         let on_wire = [&packed.start_on_wire().unwrap()[..], packed.as_bytes()].concat();
-        // Release 0.1.0 reads the start time as an ordinary tag.
+        // The start time is encoded like an ordinary tag.
         let plain = Tags::from([(String::new(), "@1797890077".into()), ("a".into(), "1".into())]);
         assert_eq!(on_wire, PackedTags::pack(&plain).as_bytes());
         let read = PackedTags::from_wire(&on_wire).unwrap();

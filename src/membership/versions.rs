@@ -36,10 +36,11 @@ pub struct Versions {
 }
 
 impl Versions {
-    /// The versions that this library supports. Protocol version 1 is used with every node. Messages that
-    /// were introduced in versions 2 to 5 are sent only to nodes that support them.
+    /// The versions that this library supports. Peers require the range to include the version that they use, which
+    /// is always 1, so only `max` identifies what a node supports.
+    /// See [`Wire::is_too_old`](crate::wire::Wire::is_too_old).
     pub const CURRENT: Self = Self {
-        protocol: VersionRange { min: 1, max: 5, current: 1 },
+        protocol: VersionRange { min: 1, max: 6, current: 1 },
         delegate: VersionRange { min: 0, max: 0, current: 0 },
     };
 

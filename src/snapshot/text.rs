@@ -23,8 +23,7 @@ const MAGIC: &str = "actix-memberlist rejoin ";
 /// The default file version.
 pub(super) const VERSION: &str = "1";
 
-/// The file version that is written when the cluster label was changed at runtime. An older release that
-/// cannot read this version starts without a snapshot.
+/// The file version that is written when the cluster label was changed at runtime.
 pub(super) const RELABELLED: &str = "2";
 
 impl Snapshot {

@@ -48,14 +48,10 @@ type NameHash = u32;
 /// Marks that are sorted are therefore also sorted by their name hashes.
 type Mark = u64;
 
-/// Returns `true` if a push/pull with `partner` should exchange only the differing records. The member table
-/// must be large, and both nodes must support this kind of exchange. A small table is sent in full, because
-/// that takes only one round trip.
-/// Joins and reconnections always transfer the full state.
-pub fn are_exchanged(view: &View, partner: &Member, wire: Wire) -> bool {
-    view.members().is_large()
-        && wire.has_version_3(view.local().versions)
-        && wire.has_version_3(partner.versions)
+/// Returns `true` if a push/pull should exchange only the differing records. A small table is sent in full, because
+/// that takes only one round trip. Joins and reconnections always transfer the full state.
+pub fn are_exchanged(view: &View, wire: Wire) -> bool {
+    wire.has_partial_states() && view.members().is_large()
 }
 
 /// Returns the summary of a member table: the members are grouped into buckets, and each bucket has a 4-byte
@@ -292,7 +288,7 @@ mod tests {
     use rand::rngs::Xoshiro256PlusPlus;
 
     use super::*;
-    use crate::membership::{NodeId, Versions};
+    use crate::membership::NodeId;
     use crate::wire::state::State;
 
     fn member(index: usize, run: u64, incarnation: u32, state: MemberState) -> Arc<Member> {
@@ -464,13 +460,10 @@ mod tests {
     }
 
     #[test]
-    fn small_tables_and_members_of_older_versions_get_the_full_state() {
+    fn small_tables_and_hashicorp_members_get_the_full_state() {
         let (large, small) = (view(table(512, 1)), view(table(511, 1)));
-        let mut partner = Member::clone(large.get("n1").unwrap());
-        assert!(are_exchanged(&large, &partner, Wire::Native));
-        assert!(!are_exchanged(&small, &partner, Wire::Native));
-        assert!(!are_exchanged(&large, &partner, Wire::HashiCorp));
-        partner.versions = Versions::from_bytes([1, 2, 1, 0, 0, 0]);
-        assert!(!are_exchanged(&large, &partner, Wire::Native));
+        assert!(are_exchanged(&large, Wire::Native));
+        assert!(!are_exchanged(&small, Wire::Native));
+        assert!(!are_exchanged(&large, Wire::HashiCorp));
     }
 }

@@ -233,7 +233,7 @@ impl LwwMap {
     /// Creates an empty map that indexes all writes by time. Use it for maps with a TTL.
     ///
     /// With this index, [`expire_writes`](Self::expire_writes) finds the old writes without scanning the
-    /// whole map. So do `checksum_since`, `digest_since` and `page_since`. A map created with `default`
+    /// whole map. So do `checksum_within`, `digest_within` and `page_within`. A map created with `default`
     /// indexes only tombstones, so these methods must scan all of its entries.
     pub fn expiring() -> Self {
         Self { indexes_values: true, ..Self::default() }

@@ -140,7 +140,13 @@ pub fn admit(members: &Members, header: &StateHeader) -> Result<(), Refusal> {
 
     let local_versions = members.local().versions;
     let is_compatible = header.versions.is_sound() && local_versions.can_talk_to(header.versions);
-    if is_compatible { Ok(()) } else { Err(Refusal::Version) }
+    if !is_compatible {
+        return Err(Refusal::Version);
+    }
+    if members.config().wire.is_too_old(header.versions) {
+        return Err(Refusal::TooOld(header.from.shared_name().clone()));
+    }
+    Ok(())
 }
 
 /// Checks that a join brings together no live members with incompatible versions, because they would have different
@@ -149,7 +155,8 @@ pub fn admit(members: &Members, header: &StateHeader) -> Result<(), Refusal> {
 /// As in HashiCorp's memberlist, a suspect member does not count, so a crash of the last old release blocks no join.
 ///
 /// # Errors
-/// Returns [`Refusal::Version`] if a live member in `peer` is incompatible with one in `members` or `pending`.
+/// Returns [`Refusal::Version`] if a live member in `peer` is incompatible with one in `members` or `pending`, and
+/// [`Refusal::TooOld`] if such a member is too old.
 pub fn admit_members<'a>(
     members: &Members,
     pending: impl IntoIterator<Item = &'a State>,
@@ -157,6 +164,9 @@ pub fn admit_members<'a>(
 ) -> Result<(), Refusal> {
     if !peer.header.join {
         return Ok(());
+    }
+    if let Some(name) = &peer.too_old_member {
+        return Err(Refusal::TooOld(name.clone()));
     }
 
     let mut own_versions = GroupVersions::default();

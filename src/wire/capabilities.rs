@@ -87,6 +87,15 @@ capabilities! {
     /// Returns whether a joining node can inspect the peer's push/pull response first, and then decide
     /// whether to join the cluster.
     has_tentative_joins: true false
+    /// Returns whether a joining node can ask the peer whether that peer was ever ready, and whether it can dial the
+    /// node.
+    has_join_checks: true false
+    /// Returns whether a push/pull can request only the member records that the node lacks.
+    has_partial_states: true false
+    /// Returns whether members [relay](super::relay) broadcasts along a tree.
+    has_relays: true false
+    /// Returns whether packets can travel over [streams](super::packet_stream).
+    has_packet_streams: true false
     /// Returns whether messages between two nodes use links, which order and acknowledge them. Otherwise each
     /// message opens its own connection.
     has_links: true false

@@ -100,7 +100,6 @@ fn unknown_refusal_code_is_read_as_a_veto() {
 fn golden_bytes_of_each_evidence() {
     let all = [
         (Evidence::NoAnswer { direct: true, helpers: 3, nacks: 2, healthy: true }, "00_030302"),
-        // Older releases decode this like the row above, with three nacks.
         (Evidence::Silent { helpers: 3 }, "00_070303"),
         (Evidence::Refused, "01_000000"),
         (Evidence::PushPull, "02_000000"),

@@ -6,9 +6,6 @@
 //! quote/1                    the default handler for the KIND
 //! \x1f 2a \x1f quote/1       handler number 42
 //! ```
-//!
-//! Version 0.1.0 does not support handler numbers. It rejects a message that has a handler number, and
-//! reports that no handler exists.
 
 use std::ops::Range;
 

@@ -9,40 +9,35 @@
 //! ```text
 //! sender to receiver:
 //!   length 1 lane number(8) kind payload              message; kind is a length and a string
-//!   length 2 lane number(8) kind within(4) payload    request with a timeout in ms
 //!   length 3 lane number(8) payload                   broadcast: its address, then its bytes
 //!   length 4 number(8)                                ack of all responses below this number
 //!   length 5 token(8)                                 ping
-//!   length 7 lane number(8) kind until(8) payload     request with a deadline in the receiver's clock (version 3)
-//!   length 8 kind schema                              schema of the following messages of this kind (version 3)
-//!   length 9 trace(16) span(8) flags                  trace context of the next message (version 4)
+//!   length 7 lane number(8) kind until(8) payload     request with a deadline in the receiver's clock
+//!   length 8 kind schema                              schema of the following messages of this kind
+//!   length 9 trace(16) span(8) flags                  trace context of the next message
 //! receiver to sender:
 //!   length 16 lane number(8) { number(8) receipt }    ack of all messages below, listing the rejected ones
 //!   length 17 number(8) lane request(8) how payload   response
 //!   length 18 token(8)                                pong
-//!   length 19 kind                                    pause messages of this kind (version 2)
-//!   length 20 kind                                    resume messages of this kind (version 2)
-//!   length 21 now(8)                                  the receiver's clock in ms (version 3)
-//!   length 22 kind schema                             the handler's schema, if it differs (version 3)
+//!   length 19 kind                                    pause messages of this kind
+//!   length 20 kind                                    resume messages of this kind
+//!   length 21 now(8)                                  the receiver's clock in ms
+//!   length 22 kind schema                             the handler's schema, if it differs
 //! both directions:
 //!   length 6 why                                      close, with a refusal code
 //! ```
 //!
-//! [`Frame`] and [`read`] cover the frames of version 1. The frames of later versions have types of their own:
-//! [`FlowControl`], [`ClockFrame`], [`TypeFrame`] and [`TraceFrame`]. The `read` function of such a type returns
-//! `None` for any other frame, so a receiver tries them in turn. [`MessageFrame`] covers the application messages
-//! of all versions, and [`Frame::Message`] is encoded and decoded through it.
+//! [`Frame`] and [`read`] cover the acknowledgements, the responses, and the frames that maintain the connection. The
+//! other frames have types of their own: [`MessageFrame`], [`FlowControl`], [`TypeFrame`] and [`TraceFrame`]. The
+//! `read` function of such a type returns `None` for any other frame, so a receiver tries them in turn.
 
-use self::message_frame::{BROADCAST, ONE_WAY, REQUEST_WITHIN};
 use super::message::{MAX_KIND, Receipt};
 use super::{WireError, take};
 
-mod clock;
 mod handshake;
 mod message_frame;
 mod trace;
 
-pub use self::clock::ClockFrame;
 pub use self::handshake::{
     Answer, Carrier, ConnectionId, Hello, Lane, Limits, ReceivedRange, SentRange, Welcome,
 };
@@ -56,13 +51,14 @@ pub const LENGTH: usize = 4;
 // A request with a deadline: length, code, lane, number, kind length, kind and deadline.
 pub const MAX_AROUND: usize = LENGTH + 1 + 1 + 8 + 1 + MAX_KIND + 8;
 
-// The codes of the variants of `Frame`, other than application messages.
+// The codes of the variants of `Frame`.
 const ANSWERED: u8 = 4;
 const PING: u8 = 5;
 const BYE: u8 = 6;
 const ACK: u8 = 16;
 const ANSWER: u8 = 17;
 const PONG: u8 = 18;
+const CLOCK: u8 = 21;
 
 /// Size of one entry in a list of rejected messages, in bytes: a sequence number and a receipt.
 const REFUSED_ENTRY_LEN: usize = 8 + 1;
@@ -70,23 +66,15 @@ const REFUSED_ENTRY_LEN: usize = 8 + 1;
 /// A frame on a link connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Frame<'a> {
-    /// An application message.
-    Message {
-        /// The message's lane.
-        lane: Lane,
-        /// The message's sequence number in the lane.
-        number: u64,
-        /// Whether this is a one-way message, a request or a broadcast.
-        what: MessageKind<'a>,
-        /// The payload.
-        payload: &'a [u8],
-    },
     /// Acknowledges all responses whose sequence numbers are lower than this value.
     Answered(u64),
     /// A keepalive ping. The value is a token that the peer echoes in its pong.
     Ping(u64),
     /// The response to a ping, which echoes the token.
     Pong(u64),
+    /// A reading of the receiver's clock, in milliseconds from an arbitrary origin. It follows the welcome and each
+    /// pong, so that the sender can express the deadlines of its requests on that clock.
+    Clock(u64),
     /// Acknowledges all messages in the lane whose sequence numbers are lower than `next`. The frame also
     /// lists the messages that the receiver rejected. Use [`refused`] to decode that list.
     Ack {
@@ -115,18 +103,6 @@ pub enum Frame<'a> {
     Bye(u8),
 }
 
-/// How a message on a link is delivered: as a one-way message, a request or a broadcast.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MessageKind<'a> {
-    /// A one-way message, with the name of its message type. The name is empty for untyped bytes.
-    Tell(&'a str),
-    /// A request, with the name of its message type and its timeout in milliseconds.
-    Ask(&'a str, u32),
-    /// A broadcast. Its payload begins with an encoded
-    /// [`PayloadAddress`](super::message::PayloadAddress).
-    Broadcast,
-}
-
 /// The outcome that a response reports: a result from the handler, or a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AnswerKind {
@@ -149,17 +125,6 @@ impl AnswerKind {
 pub fn begin(frame: &Frame<'_>, payload_len: usize, out: &mut Vec<u8>) {
     let start = out.len();
     match *frame {
-        Frame::Message { lane, number, what: message_kind, .. } => {
-            let (mode, name) = match message_kind {
-                MessageKind::Tell(name) => (DeliveryMode::OneWay, name),
-                MessageKind::Ask(name, timeout) => (DeliveryMode::RequestWithin(timeout), name),
-                MessageKind::Broadcast => (DeliveryMode::Broadcast, ""),
-            };
-            // A `MessageFrame` computes its own length prefix.
-            let frame = MessageFrame { lane, number, mode, name: name.as_bytes(), payload: &[] };
-            frame.begin(payload_len, out);
-            return;
-        }
         Frame::Answered(number) => {
             start_frame(ANSWERED, out);
             write_u64(number, out);
@@ -171,6 +136,10 @@ pub fn begin(frame: &Frame<'_>, payload_len: usize, out: &mut Vec<u8>) {
         Frame::Pong(token) => {
             start_frame(PONG, out);
             write_u64(token, out);
+        }
+        Frame::Clock(reading) => {
+            start_frame(CLOCK, out);
+            write_u64(reading, out);
         }
         Frame::Ack { lane, next, refused } => {
             start_frame(ACK, out);
@@ -211,9 +180,8 @@ fn write_u64(number: u64, out: &mut Vec<u8>) {
     out.extend_from_slice(&number.to_le_bytes());
 }
 
-/// A flow control frame. Sent only to peers that support [version 2](super::Wire::has_version_2).
+/// A flow control frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum FlowControl<'a> {
     /// Asks the peer to stop sending messages of the named type, because the handler's queue is full.
     Pause(&'a str),
@@ -251,10 +219,8 @@ impl<'a> FlowControl<'a> {
     }
 }
 
-/// A frame that carries the [schema](super::schema::Schema) of a message type. Sent only to peers that
-/// support [version 3](super::Wire::has_version_3).
+/// A frame that carries the [schema](super::schema::Schema) of a message type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum TypeFrame<'a> {
     /// Announces the schema of the messages that the sender will send to the named handler from now on.
     Sent(&'a str, &'a [u8]),
@@ -347,30 +313,17 @@ pub fn read(bytes: &[u8]) -> Result<Frame<'_>, WireError> {
     let (&code, mut rest) = bytes.split_first().ok_or(WireError::Empty)?;
 
     let frame = match code {
-        // These three frames extend to the end of the input.
-        ONE_WAY | REQUEST_WITHIN | BROADCAST => return read_message(code, rest),
+        // These two frames extend to the end of the input.
         ACK => return read_ack(rest),
         ANSWER => return read_response(rest),
         ANSWERED => Frame::Answered(read_u64(&mut rest)?),
         PING => Frame::Ping(read_u64(&mut rest)?),
         PONG => Frame::Pong(read_u64(&mut rest)?),
+        CLOCK => Frame::Clock(read_u64(&mut rest)?),
         BYE => Frame::Bye(read_u8(&mut rest)?),
         _ => return Err(WireError::Kind),
     };
     if rest.is_empty() { Ok(frame) } else { Err(WireError::Trailing) }
-}
-
-#[inline]
-fn read_message(code: u8, fields: &[u8]) -> Result<Frame<'_>, WireError> {
-    let frame = MessageFrame::read_fields(code, fields)?;
-    let message_kind = match frame.mode {
-        DeliveryMode::OneWay => MessageKind::Tell(frame.name_text()?),
-        DeliveryMode::RequestWithin(timeout) => MessageKind::Ask(frame.name_text()?, timeout),
-        DeliveryMode::Broadcast => MessageKind::Broadcast,
-        // `read` does not pass this frame's code, because `Frame` has no variant for it.
-        DeliveryMode::RequestUntil(_) => return Err(WireError::Kind),
-    };
-    Ok(Frame::Message { lane: frame.lane, number: frame.number, what: message_kind, payload: frame.payload })
 }
 
 #[inline]
@@ -427,16 +380,11 @@ mod tests {
     use super::*;
 
     fn frames() -> Vec<Frame<'static>> {
-        let message =
-            |kind| Frame::Message { lane: Lane::Ordered, number: 300, what: kind, payload: b"payload" };
         vec![
-            message(MessageKind::Tell("cache.lookup/1")),
-            message(MessageKind::Tell("")),
-            message(MessageKind::Ask("k", 5000)),
-            message(MessageKind::Broadcast),
             Frame::Answered(7),
             Frame::Ping(1),
             Frame::Pong(u64::MAX),
+            Frame::Clock(258),
             Frame::Bye(5),
             Frame::Ack { lane: Lane::Bulk, next: 9, refused: &[3, 0, 0, 0, 0, 0, 0, 0, 2] },
             Frame::Answer {
@@ -453,7 +401,7 @@ mod tests {
     /// frame.
     fn encoded(frame: &Frame<'_>) -> Vec<u8> {
         let payload = match frame {
-            Frame::Message { payload, .. } | Frame::Answer { payload, .. } => payload,
+            Frame::Answer { payload, .. } => payload,
             _ => &b""[..],
         };
         let mut out = vec![9];
@@ -520,8 +468,7 @@ mod tests {
             let bytes = encoded(&frame).split_off(LENGTH);
             for len in 0..bytes.len() {
                 let cut = read(&bytes[..len]);
-                let cannot_know =
-                    matches!(frame, Frame::Message { .. } | Frame::Answer { .. } | Frame::Ack { .. });
+                let cannot_know = matches!(frame, Frame::Answer { .. } | Frame::Ack { .. });
                 assert!(cut.is_err() || cannot_know, "{cut:?}");
             }
             for at in 0..bytes.len() {
@@ -536,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn all_versions_of_the_frames_stay_readable() {
+    fn frames_keep_their_bytes() {
         let mut all: Vec<u8> = frames().iter().flat_map(encoded).collect();
         for flow in [FlowControl::Pause("k"), FlowControl::Resume("")] {
             flow.write(&mut all);
@@ -547,13 +494,10 @@ mod tests {
         assert_eq!(hex::encode(all), GOLDEN);
     }
 
-    const GOLDEN: &str = "2000000001012c010000000000000e63616368652e6c6f6f6b75702f317061796c6f6164\
-        1200000001012c01000000000000007061796c6f6164\
-        1700000002012c01000000000000016b881300007061796c6f6164\
-        1100000003012c010000000000007061796c6f6164\
-        09000000040700000000000000\
+    const GOLDEN: &str = "09000000040700000000000000\
         09000000050100000000000000\
         0900000012ffffffffffffffff\
+        09000000150201000000000000\
         020000000605\
         1300000010020900000000000000030000000000000002\
         140000001101000000000000000002000000000000000278\

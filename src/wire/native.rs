@@ -36,8 +36,8 @@ pub(super) use self::streams::{
     DecodedResponse, SyncStep, decode_response_with_step, encode_response_with_step,
 };
 pub use self::streams::{
-    decode_address, decode_hello, decode_order, decode_reply, decode_standing, decode_welcome,
-    encode_address, encode_hello, encode_order, encode_reply, encode_standing, encode_welcome,
+    decode_address, decode_hello, decode_order, decode_standing, decode_welcome, encode_address,
+    encode_hello, encode_order, encode_reply, encode_standing, encode_welcome,
 };
 use super::WireError;
 use super::bundle::Bundle;
@@ -159,7 +159,7 @@ impl From<Evidence> for WireEvidence {
                 let healthy_flag = if healthy { HEALTHY } else { 0 };
                 [direct_flag | healthy_flag, helpers, nacks]
             }
-            // Older versions decode this as `NoAnswer` with a nack from every helper.
+            // This has the kind of `NoAnswer`, with a further flag and a nack from every helper.
             Evidence::Silent { helpers } => [DIRECT | HEALTHY | SILENT, helpers, helpers],
             _ => [0; 3],
         };

@@ -1,5 +1,4 @@
-//! The format of packet streams, which are persistent connections that carry the same packets as UDP. They
-//! were added in version 4 of the native protocol.
+//! The format of packet streams, which are persistent connections that carry the same packets as UDP.
 //!
 //! A packet stream starts as a [ping stream](super::stream::StreamKind::Ping) whose first frame is a
 //! [`Greeting`] instead of a ping. The *dialler* is the node that opens the connection. The other node, the

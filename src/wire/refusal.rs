@@ -1,5 +1,10 @@
 //! The reasons why a node rejects a peer's join or connection, and their codes on the wire.
 
+use std::borrow::Cow;
+
+use crate::membership::Name;
+use crate::util::text;
+
 /// The wire code of [`Refusal::Vetoed`].
 const VETOED: u8 = 6;
 
@@ -50,6 +55,10 @@ pub enum Refusal {
     /// refusals, so every refusal that a peer sends in that protocol has this variant.
     #[error("vetoed: {0}")]
     Vetoed(String),
+    /// The named node runs a release that is too old. It is the peer, or a live member of the peer's cluster. The
+    /// peer receives this refusal as [`Vetoed`](Self::Vetoed), because an old release can display only that text.
+    #[error("node \"{}\" runs a release that is too old; upgrade it to 0.1.7 first", text::name(.0))]
+    TooOld(Name),
 }
 
 crate::debug_as_display!(Refusal);
@@ -73,21 +82,23 @@ impl Refusal {
     }
 
     /// Returns the wire code and the reason. Only a veto has a reason.
-    pub(super) fn to_wire(&self) -> (u8, &str) {
-        match self {
-            Self::Label => (0, ""),
-            Self::Wire => (1, ""),
-            Self::Version => (2, ""),
-            Self::Key => (3, ""),
-            Self::NameTaken => (4, ""),
-            Self::Removed => (5, ""),
-            Self::Vetoed(reason) => (VETOED, reason),
-            Self::Address => (7, ""),
-            Self::NotMe => (8, ""),
-            Self::Overtaken => (9, ""),
-            Self::Crowded => (10, ""),
-            Self::Stranger => (11, ""),
-        }
+    pub(super) fn to_wire(&self) -> (u8, Cow<'_, str>) {
+        let code = match self {
+            Self::Label => 0,
+            Self::Wire => 1,
+            Self::Version => 2,
+            Self::Key => 3,
+            Self::NameTaken => 4,
+            Self::Removed => 5,
+            Self::Vetoed(reason) => return (VETOED, reason.into()),
+            Self::TooOld(_) => return (VETOED, self.to_string().into()),
+            Self::Address => 7,
+            Self::NotMe => 8,
+            Self::Overtaken => 9,
+            Self::Crowded => 10,
+            Self::Stranger => 11,
+        };
+        (code, "".into())
     }
 
     /// Decodes a refusal from its wire code and reason. An unknown code is decoded as `Vetoed`, with a reason

@@ -1,6 +1,5 @@
 //! Messages for relayed broadcasts. As in Plumtree, nodes push payloads eagerly, push IDs lazily, and request
-//! the broadcasts that they are missing. These messages are sent only to peers that support [version
-//! 2](super::Wire::has_version_2).
+//! the broadcasts that they are missing.
 
 use crate::gossip::ring::Segment;
 use crate::membership::NodeId;

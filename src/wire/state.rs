@@ -23,7 +23,7 @@ use super::native::{DecodedResponse, SyncStep};
 pub use super::refusal::Refusal;
 use super::{Wire, WireError, hashicorp, native};
 use crate::membership::versions::GroupVersions;
-use crate::membership::{MemberState, NodeId, Versions, canonical};
+use crate::membership::{MemberState, Name, NodeId, Versions, canonical};
 
 /// A node's encoded membership state, without the application state.
 #[derive(Clone, Debug, PartialEq)]
@@ -55,6 +55,8 @@ pub struct State {
     namesakes: Vec<Remembered>,
     /// For a join, the versions of the live members, except those with the receiving node's name.
     pub(crate) live_versions: GroupVersions,
+    /// For a join, the first of those members that is [too old](Wire::is_too_old).
+    pub(crate) too_old_member: Option<Name>,
 }
 
 /// A request for only part of the peer's membership state. The request is sent with a push/pull.
@@ -111,6 +113,7 @@ impl Unchecked {
             sender: None,
             namesakes: Vec::new(),
             live_versions: GroupVersions::default(),
+            too_old_member: None,
         };
         Self { state, sender_addr: None, offset: 0, unknown_start: 0, remaining }
     }
@@ -190,6 +193,9 @@ impl Unchecked {
         // A member with invalid versions is never added to the table, so it cannot split the cluster.
         if self.state.header.join && member.state == MemberState::Alive && member.alive.versions.is_sound() {
             self.state.live_versions.add(member.alive.versions);
+            if self.state.wire.is_too_old(member.alive.versions) {
+                self.state.too_old_member.get_or_insert_with(|| member.alive.id.shared_name().clone());
+            }
         }
     }
 
@@ -249,29 +255,17 @@ impl State {
         out
     }
 
-    /// Encodes the header of a request for the members that the sender does not know yet.
-    ///
-    /// The request contains only the sender's record and a list of [known](crate::sync::push_pull::known)
-    /// members. `known_len` is the size of that list, in bytes. The peer must support [version
-    /// 2](Wire::has_version_2).
-    pub fn head_asking_for_rest(header: &StateHeader, known_len: usize) -> Vec<u8> {
-        // `tentative` without `join` marks this request.
-        let header = StateHeader { join: false, tentative: true, ..header.clone() };
-        Self::head(&header, known_len)
-    }
-
     /// Encodes a state that includes a [`Question`]. Returns three buffers, which must be sent in order: the header,
     /// the members, and the question, which takes the position of the application state.
     ///
-    /// Only [`Question::Wanted`] includes the application state. [`Question::Summary`] and
-    /// [`Question::Wanted`] require a peer that supports [version 3](Wire::has_version_3).
+    /// Only [`Question::Wanted`] includes the application state.
     pub fn asking(local: OwnBytes, question: Question, user: &[u8]) -> [Bytes; 3] {
         let OwnBytes { header, members } = local;
         let (step, tail) = match question {
-            // This question is marked by the header's flags, and the other two by a `SyncStep`.
+            // This question is marked by `tentative` without `join`, and the other two by a `SyncStep`.
             Question::Known(known) => {
-                let encoded_header = Self::head_asking_for_rest(&header, known.len());
-                return [encoded_header.into(), members, known];
+                let header = StateHeader { join: false, tentative: true, ..header };
+                return [Self::head(&header, known.len()).into(), members, known];
             }
             Question::Summary(summary) => (SyncStep::Summary, summary),
             Question::Wanted(names) => {
@@ -350,7 +344,7 @@ impl State {
         let question = match step {
             Some(SyncStep::Summary) => Some(Question::Summary(take(&mut user))),
             Some(SyncStep::Wanted) => Some(Question::Wanted(split_wanted_names(&mut user)?)),
-            // Here `tentative` only marks the question (see `head_asking_for_rest`), so the flag is cleared.
+            // Here `tentative` only marks the question (see `asking`), so the flag is cleared.
             None if header.tentative && !header.join => {
                 header.tentative = false;
                 Some(Question::Known(take(&mut user)))
@@ -553,7 +547,8 @@ mod tests {
 
     #[test]
     fn a_node_that_asks_for_the_rest_lists_what_it_knows() {
-        let bytes = [&State::head_asking_for_rest(&header(), 4)[..], b"list"].concat();
+        let own = OwnBytes { header: header(), members: Bytes::new() };
+        let bytes = State::asking(own, Question::Known(Bytes::from_static(b"list")), &[]).concat();
         let read = State::decode(bytes.into(), "me").unwrap().unwrap();
         assert_eq!((read.known(), &read.user[..]), (Some(&b"list"[..]), &b""[..]));
         assert_eq!((read.header.join, read.header.tentative), (false, false));

@@ -8,8 +8,6 @@
 //! ```text
 //! pay/1 \x1e 0aZ;k        the KIND, a mark, and 30 bits of a checksum in five characters
 //! ```
-//!
-//! Nodes older than [version 4](super::Wire::has_version_4) have no handler for a tagged `KIND`.
 
 use super::message::MAX_KIND;
 use super::schema::{Schema, Shape};

@@ -7,7 +7,7 @@ use super::bundle::{Bundle, Bundler, part_len};
 use super::hashicorp::framing::{self, MAX_EXPANDED};
 use super::hashicorp::messages::kind;
 use super::key_rotation::{AddressedCommand, RotationCommand};
-use super::link::{ClockFrame, MAX_AROUND};
+use super::link::{DeliveryMode, MAX_AROUND, MessageFrame};
 use super::message::{Ack, MAX_KIND, Message};
 use super::packet::header::MAX_LABEL;
 use super::packet::packing::MAX_PARTS;
@@ -34,13 +34,9 @@ fn largest_headers_need_exactly_their_reserved_space() {
     assert_eq!(len, native::around_direct(255, 255) + parts.len());
 
     let kind = "k".repeat(MAX_KIND);
-    let request = ClockFrame::Request {
-        lane: Lane::Ordered,
-        number: u64::MAX,
-        kind: &kind,
-        until: u64::MAX,
-        payload: &[],
-    };
+    let mode = DeliveryMode::Request(u64::MAX);
+    let request =
+        MessageFrame { lane: Lane::Ordered, number: u64::MAX, mode, name: kind.as_bytes(), payload: &[] };
     let mut header = Vec::new();
     request.begin(0, &mut header);
     assert_eq!(header.len(), MAX_AROUND);
@@ -50,24 +46,24 @@ fn largest_headers_need_exactly_their_reserved_space() {
 fn each_feature_begins_with_its_protocol_version() {
     type Feature = fn(Wire, Versions) -> bool;
     // Each feature, with its first version on the native wire and on HashiCorp's wire.
-    let features: [(Feature, _, _); 6] = [
-        (Wire::pings_streams, Some(1), Some(3)),
-        (Wire::sends_nacks, Some(1), Some(4)),
-        (Wire::has_version_2, Some(2), None),
-        (Wire::has_version_3, Some(3), None),
-        (Wire::has_version_4, Some(4), None),
-        (Wire::has_version_5, Some(5), None),
-    ];
+    let features: [(Feature, _, _); 2] = [(Wire::pings_streams, 1, 3), (Wire::sends_nacks, 1, 4)];
 
     for (row, (has_feature, native, hashicorp)) in features.into_iter().enumerate() {
         for (wire, first) in [(Wire::Native, native), (Wire::HashiCorp, hashicorp)] {
             for max in 1..=6 {
                 let versions = Versions::from_bytes([1, max, 1, 0, 0, 0]);
-                let is_expected = first.is_some_and(|first| first <= max);
+                let is_expected = first <= max;
                 assert_eq!(has_feature(wire, versions), is_expected, "row {row}, {wire:?}, version {max}");
             }
         }
     }
+}
+
+#[test]
+fn only_native_nodes_below_version_5_are_too_old() {
+    let versions = |max| Versions::from_bytes([1, max, 1, 0, 0, 0]);
+    assert_eq!([4, 5, 6].map(|max| Wire::Native.is_too_old(versions(max))), [true, false, false]);
+    assert!(!Wire::HashiCorp.is_too_old(versions(1)));
 }
 
 #[test]

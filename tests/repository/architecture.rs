@@ -86,7 +86,7 @@ pushing
 map_core
 handles  holders  context
 local_maps
-local_map  wire  legacy  job
+local_map  wire  job
 history",
     ..NODE
 };

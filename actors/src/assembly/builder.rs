@@ -108,7 +108,6 @@ impl ClusterBuilder {
             drain_store: None,
             rng_seed: None,
             has_watchdog: true,
-            max_wire_version: None,
             hooks: Hooks::default(),
             trace_hook: None,
             admit: None,
@@ -286,8 +285,8 @@ impl ClusterBuilder {
     ///
     /// Each connection uses a file descriptor, and a lost TCP segment delays all later packets to the same peer.
     ///
-    /// The node still receives datagrams, and sends them to members that run release 0.1.2 or older. You can
-    /// therefore change this setting node by node. It is not available with HashiCorp's wire protocol.
+    /// The node still receives datagrams, so you can change this setting node by node.
+    /// It is not available with HashiCorp's wire protocol.
     ///
     /// Without this setting, a node that finds UDP blocked falls back to TCP after a few seconds, and keeps
     /// warning about it.
@@ -397,8 +396,7 @@ impl ClusterBuilder {
     /// A traced message is 30 bytes longer. Without a hook, tracing causes no allocations, takes no locks and adds no
     /// bytes.
     ///
-    /// A peer without a trace hook still handles these messages, but creates no span. Releases up to 0.1.2
-    /// have no trace hook.
+    /// A peer without a trace hook still handles these messages, but creates no span.
     pub fn trace_hook(mut self, hook: impl TraceHook) -> Self {
         self.plan.trace_hook = Some(Box::new(hook));
         self
@@ -665,20 +663,6 @@ impl ClusterBuilder {
     #[cfg(feature = "testing")]
     pub fn without_watchdog(mut self) -> Self {
         self.plan.has_watchdog = false;
-        self
-    }
-
-    /// Makes the node advertise only version 1 of the wire protocol, for compatibility tests.
-    #[cfg(feature = "testing")]
-    pub fn of_version_1(self) -> Self {
-        self.max_wire_version(1)
-    }
-
-    /// Advertises `max` as the highest wire version, so that peers treat the node as an older release.
-    #[cfg(feature = "testing")]
-    #[doc(hidden)]
-    pub fn max_wire_version(mut self, max: u8) -> Self {
-        self.plan.max_wire_version = Some(max);
         self
     }
 

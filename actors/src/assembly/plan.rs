@@ -72,8 +72,6 @@ pub(crate) struct StartPlan {
     pub(crate) drain_store: Option<ConfiguredStore>,
     pub(crate) rng_seed: Option<u64>,
     pub(crate) has_watchdog: bool,
-    /// Overrides the highest wire protocol version that the node advertises. Used only in tests.
-    pub(crate) max_wire_version: Option<u8>,
     /// The fail points and the event trace of a test.
     pub(crate) hooks: Hooks,
     pub(crate) trace_hook: Option<Box<dyn TraceHook>>,

@@ -301,9 +301,6 @@ fn local_member(
     member.meta = meta.unwrap_or_default().into();
 
     member.versions = plan.config.versions();
-    if let Some(max_version) = plan.max_wire_version {
-        member.versions.protocol.max = max_version;
-    }
 
     if wire.has_instances() {
         let unix_time = plan.network.time_of_day().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();

@@ -327,7 +327,7 @@ impl Cluster {
     /// Returns the name of a peer that has put this node [on probation](View::is_on_probation), or `None` if
     /// no peer has reported that within the last five probe intervals.
     ///
-    /// Such a peer treats this node as dead, and refuses its messages. Versions up to 0.1.2 send no reports.
+    /// Such a peer treats this node as dead, and refuses its messages.
     #[doc(alias = "flapping")]
     pub fn on_probation_at(&self) -> Option<String> {
         self.node().shared.on_probation_at().map(|name| name.to_string())

@@ -158,7 +158,7 @@ impl Cluster {
 
 /// Returns the handlers and subscriptions that the `Replicator` actor needs. The actor receives each message type of
 /// its peers as one variant of [`PeerCall`].
-fn replicator_registrations(replicator: Addr<Replicator>) -> [Registration; 14] {
+fn replicator_registrations(replicator: Addr<Replicator>) -> [Registration; 12] {
     let actor = replicator.clone().recipient();
     [
         without_sender(&actor, PeerCall::Greet),
@@ -171,8 +171,6 @@ fn replicator_registrations(replicator: Addr<Replicator>) -> [Registration; 14] 
         without_sender(&actor, PeerCall::LookUp),
         with_sender(&actor, PeerCall::Announce),
         with_sender(&actor, PeerCall::Changes),
-        with_optional_sender(&actor, PeerCall::Pull),
-        with_sender(&actor, PeerCall::HandOver),
         Registration::events(replicator.clone().recipient(), Replay::None),
         Registration::share(replicator),
     ]
@@ -192,16 +190,6 @@ fn with_sender<M: PeerMessage>(
 ) -> Registration {
     Registration::variant(actor.clone(), move |sender| {
         let sender = sender?.clone();
-        Some(move |message| variant(sender, message))
-    })
-}
-
-fn with_optional_sender<M: PeerMessage>(
-    actor: &Recipient<PeerCall>,
-    variant: fn(Option<NodeId>, M) -> PeerCall,
-) -> Registration {
-    Registration::variant(actor.clone(), move |sender| {
-        let sender = sender.cloned();
         Some(move |message| variant(sender, message))
     })
 }

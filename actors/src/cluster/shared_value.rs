@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::handle::{HandleContext, NodeThread};
 use crate::cluster::registration::{DEFAULT_HANDLER, Registration};
+use crate::context::actor_messages::WhenAlone;
 use crate::metrics::DropReason;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::PeerMessage;
@@ -416,7 +417,7 @@ impl<T: SharedValue> SharedValueActor<T> {
     fn broadcast(&self, changes: Vec<Bytes>) -> bool {
         let Ok(Some(merged)) = catch(|| merge_changes::<T>(changes)) else { return false };
         let message_type = MessageType::of::<Change<T>>();
-        self.node.messaging.broadcast_checked(&message_type, merged).is_ok()
+        self.node.messaging.broadcast_checked(&message_type, merged, WhenAlone::Discard).is_ok()
     }
 }
 

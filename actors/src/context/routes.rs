@@ -1,7 +1,7 @@
 //! Chooses between UDP and a [packet stream](crate::context::packet_streams) for each destination.
 //!
 //! Packets use a stream if either node lacks UDP: because of the TCP-only setting, or because it has found
-//! UDP to be blocked. Members that do not support packet streams are always sent datagrams.
+//! UDP to be blocked.
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering::Relaxed;
@@ -22,35 +22,22 @@ impl NodeLocal {
             return streams.to(to).any(|stream| stream.remote_lacks_udp.get());
         }
 
-        // This node lacks UDP, so it uses a stream whenever the peer supports that.
+        // This node lacks UDP, so it uses a stream whenever it can.
         let has_stream = streams.to(to).next().is_some();
         has_stream || self.can_open_stream(to)
     }
 
-    /// Returns whether both this node and the node at `addr` support packet streams. If no member is known at
-    /// that address, support is assumed only in TCP-only mode.
+    /// Returns whether a packet stream to `addr` may be opened. If no member is known at that address, that is only
+    /// the case in TCP-only mode.
     fn can_open_stream(&self, addr: SocketAddr) -> bool {
-        // Version 4 of the wire protocol introduced packet streams.
-        let wire = self.core.config.wire;
-        let view = self.core.view.borrow();
-        if !wire.has_version_4(view.local().versions) {
-            return false;
-        }
-
-        // Several members can be listed at one address. Prefer one that is still present, for which the key is `true`.
-        let members = view.all().filter(|member| member.addr == addr);
-        match members.max_by_key(|member| member.state.is_present()) {
-            Some(member) => wire.has_version_4(member.versions),
-            None => self.shared.is_tcp_only,
-        }
+        let is_member = || self.core.view.borrow().all().any(|member| member.addr == addr);
+        self.core.config.wire.has_packet_streams() && (self.shared.is_tcp_only || is_member())
     }
 
     /// Returns what is known about the route to `to`.
     pub(crate) fn route(&self, to: SocketAddr) -> Route {
-        let mut route = Route::default();
-        route.is_proxied = self.packet_streams.borrow().is_proxied(to);
-        route.has_udp = !self.uses_stream(to);
-        route
+        let is_proxied = self.packet_streams.borrow().is_proxied(to);
+        Route { is_proxied, has_udp: !self.uses_stream(to) }
     }
 
     /// Queues a packet on the stream to `to`. Returns `false` if the packet was dropped, which is counted and

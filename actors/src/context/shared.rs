@@ -12,7 +12,7 @@ use memberlist_protocol::detector::round_trip::ProbeStats;
 use memberlist_protocol::internal::lock;
 use memberlist_protocol::membership::accusation::AccusationHistory;
 use memberlist_protocol::membership::member::check_addr;
-use memberlist_protocol::membership::{Evidence, Member, NodeId, canonical, check_name};
+use memberlist_protocol::membership::{Evidence, NodeId, canonical, check_name};
 use memberlist_protocol::wire::shared_state;
 use tokio::sync::oneshot;
 
@@ -20,6 +20,7 @@ use crate::context::actor_messages::{Addressed, AfterPing, Mailboxes, ToDetector
 use crate::context::datagrams::{Target, UserDatagrams};
 use crate::context::probation::ProbationNotice;
 use crate::metrics::DropReason;
+use crate::public_types::message_type::MessageType;
 use crate::public_types::{AskError, Cause, NotSent, SendError};
 use crate::runtime::{Core, InboxRefusal, LogLine, log};
 use crate::security::Credentials;
@@ -40,9 +41,6 @@ pub(crate) struct NodeShared {
     ping_payload: Mutex<Bytes>,
     /// Maximum size of an encoded message that fits into a gossip packet, in bytes.
     pub(crate) max_broadcast: AtomicUsize,
-    /// A revision of the membership view, and the result of [`all_have_version_4`](Self::all_have_version_4) for
-    /// that revision.
-    version_4_cache: Mutex<Option<(u64, bool)>>,
     /// Whether the application has declared that the network has no UDP.
     pub(crate) is_tcp_only: bool,
     /// The faults that a test injects into this node's network.
@@ -60,7 +58,6 @@ impl NodeShared {
             probation: Mutex::default(),
             ping_payload: Mutex::default(),
             max_broadcast: AtomicUsize::new(0),
-            version_4_cache: Mutex::default(),
             is_tcp_only,
             #[cfg(feature = "testing")]
             faults: None,
@@ -186,35 +183,12 @@ impl NodeShared {
         if is_supported { Ok(()) } else { Err(SendError::Untyped(kind)) }
     }
 
-    /// Returns whether both this node and `member` support version 4 of the wire protocol.
-    pub(crate) fn both_have_version_4(&self, member: &Member) -> bool {
-        let wire = self.core.config.wire;
-        let view = self.core.view.borrow();
-        wire.has_version_4(member.versions) && wire.has_version_4(view.local().versions)
-    }
-
-    /// Returns whether both this node and `member` support version 5 of the wire protocol.
-    pub(crate) fn both_have_version_5(&self, member: &Member) -> bool {
-        let wire = self.core.config.wire;
-        let view = self.core.view.borrow();
-        wire.has_version_5(member.versions) && wire.has_version_5(view.local().versions)
-    }
-
-    /// Returns whether this node and all live members support version 4 of the wire protocol. The result is
-    /// cached, because it is needed for every broadcast.
-    pub(crate) fn all_have_version_4(&self) -> bool {
-        let view = self.core.view();
-        let mut cache = lock(&self.version_4_cache);
-        if let Some((revision, is_supported)) = *cache
-            && revision == view.rev()
-        {
-            return is_supported;
-        }
-
-        let has_version_4 = |member: &Arc<Member>| self.core.config.wire.has_version_4(member.versions);
-        let is_supported = has_version_4(view.local()) && view.alive().all(has_version_4);
-        *cache = Some((view.rev(), is_supported));
-        is_supported
+    /// Returns the KIND under which a cast or a broadcast travels. It is tagged with the fingerprint of its type if
+    /// the wire protocol and the length of the KIND allow that.
+    pub(crate) fn wire_kind<'a>(&self, message_type: &'a MessageType) -> Result<&'a str, SendError> {
+        self.check_kind(message_type.kind())?;
+        let tagged_kind = message_type.tagged_kind().filter(|_| self.core.config.wire.has_typed_messages());
+        Ok(tagged_kind.unwrap_or(message_type.kind()))
     }
 
     /// Returns the maximum size of a user message, in bytes. HashiCorp's memberlist silently drops messages

@@ -39,12 +39,6 @@ pub fn unlogged(peer: Peer) -> Peer {
     peer.into_unlogged()
 }
 
-/// Returns whether `peer` is a member that supports version 5 of the wire protocol.
-pub fn has_version_5(peer: &Peer) -> bool {
-    let wire = peer.node.core.config.wire;
-    peer.member().is_some_and(|member| wire.has_version_5(member.versions))
-}
-
 /// Works like [`Peer::ask`], for a caller that has already read the clock.
 ///
 /// # Errors

@@ -1,7 +1,7 @@
 //! The drain that an operator switches on with `memberlist drain`. A drained node has the tag [`DRAIN_TAG`]. It keeps
 //! that tag when the application changes its tags, and after a restart.
 //!
-//! The drain is saved in `<rejoin file>.drain`, because released versions reject a rejoin file with unknown lines:
+//! The drain is saved in `<rejoin file>.drain`, because a rejoin file with unknown lines would not survive a rollback:
 //!
 //! ```text
 //! actix-memberlist drain 1

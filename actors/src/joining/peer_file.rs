@@ -1,8 +1,8 @@
 //! The file `<rejoin file>.peers`, which keeps [absent members](super::absent) known across a restart.
 //!
-//! The list has a file of its own, because released versions reject a rejoin file with unknown lines. Each line
-//! holds a state, the Unix time at which the state began, the instance, the incarnation, the address and the
-//! name:
+//! The list has a file of its own, because a rejoin file with unknown lines would not survive a rollback.
+//! Each line holds a state, the Unix time at which the state began, the instance, the incarnation, the
+//! address and the name:
 //!
 //! ```text
 //! actix-memberlist peers 1

@@ -47,8 +47,7 @@ fn choose_partners(core: &Core, count: usize) -> Vec<Arc<Member>> {
 /// Runs a push/pull with `partner`. Returns true on success.
 pub(crate) async fn push_pull_with(shared: &NodeShared, partner: &Member) -> bool {
     let (responder, response) = oneshot::channel();
-    let purpose =
-        PushPull::Periodic.or_differences(&shared.core.view.borrow(), partner, shared.core.config.wire);
+    let purpose = PushPull::Periodic.or_differences(&shared.core.view.borrow(), shared.core.config.wire);
     let command = ToTransport::Join { addr: partner.addr, expected_name: None, purpose, responder };
     if shared.mailboxes.transport.command(command).is_err() {
         return false;

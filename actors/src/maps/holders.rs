@@ -65,10 +65,6 @@ pub(super) enum Presence {
 #[derive(Default)]
 pub(super) struct Holder {
     pub(super) presence: Presence,
-    /// Whether the peer runs version 0.1.2.
-    pub(super) is_legacy: bool,
-    /// Whether both nodes have wire version 5, and so notify each other when a copy becomes synced.
-    pub(super) has_version_5: bool,
     pub(super) is_suspect: bool,
     /// Whether the peer's copy has completed its initial sync, or `None` if the peer has not yet described its copy.
     pub(super) is_synced: Option<bool>,
@@ -143,8 +139,8 @@ impl Holder {
     pub(super) fn set_copy_id(&mut self, copy_id: u64, log_end: u64) {
         let has_reopened = self.copy_id.is_some_and(|old_id| old_id != copy_id);
         if has_reopened {
-            let Self { presence, has_version_5, is_suspect, .. } = *self;
-            *self = Self { presence, has_version_5, is_suspect, ..Self::new(log_end) };
+            let Self { presence, is_suspect, .. } = *self;
+            *self = Self { presence, is_suspect, ..Self::new(log_end) };
         }
         self.copy_id = Some(copy_id);
     }
@@ -167,16 +163,10 @@ impl Holder {
         }
     }
 
-    /// Returns whether a complete flush needs the peer's confirmation. An unsynced peer is left out only if it
-    /// will send a notice before its application relies on the copy.
+    /// Returns whether a complete flush needs the peer's confirmation. An unsynced peer is left out, because it sends
+    /// a notice before its application relies on the copy.
     pub(super) fn is_required(&self) -> bool {
-        let will_send_notice = self.has_version_5 && self.is_synced == Some(false);
-        !will_send_notice
-    }
-
-    /// Returns whether the peer's flushes leave this node out until this node reports that its copy is synced.
-    pub(super) fn is_sync_notice_due(&self) -> bool {
-        self.needs_sync_notice && self.has_version_5
+        self.is_synced != Some(false)
     }
 
     /// Returns whether the peer has left writes unconfirmed for [`STALL_TIMEOUT`].
@@ -186,7 +176,7 @@ impl Holder {
 
     /// Returns whether pushes can bring the peer up to date from a write log that begins at `log_start`.
     pub(super) fn can_get_pushes(&self, log_start: u64) -> bool {
-        !self.is_legacy && !self.has_other_types && self.pushed >= log_start
+        !self.has_other_types && self.pushed >= log_start
     }
 
     /// Skips the writes before `position` in this node's write log, so that they are not sent to the peer.
@@ -245,7 +235,7 @@ impl Holder {
 
     /// Updates what the membership view shows about the peer `id`. Returns false if the peer has left, is dead, or
     /// was replaced by a restarted instance.
-    fn update_from_view(&mut self, shared: &NodeShared, view: &View, id: &NodeId) -> bool {
+    fn update_from_view(&mut self, view: &View, id: &NodeId) -> bool {
         let Some(member) = view.get(id.name()).filter(|member| member.id == *id) else {
             // A peer that has never been a member may still become one.
             return !self.is_member();
@@ -257,8 +247,6 @@ impl Holder {
         let is_unreachable = view.is_unreachable(id.name());
         self.presence = if is_unreachable { Presence::Unreachable } else { Presence::Reachable };
         self.is_suspect = member.state == MemberState::Suspect;
-        self.is_legacy = !shared.both_have_version_4(member);
-        self.has_version_5 = shared.both_have_version_5(member);
         true
     }
 }
@@ -285,7 +273,7 @@ impl Holders {
             }
 
             let mut holder = Holder::new(log_end);
-            let may_be_running = holder.update_from_view(shared, &view, id);
+            let may_be_running = holder.update_from_view(&view, id);
             if !may_be_running {
                 return None;
             }
@@ -300,7 +288,7 @@ impl Holders {
         let current_revision = shared.core.view.borrow().rev();
         if self.view_revision != Some(current_revision) {
             let view = shared.core.view();
-            self.all.retain(|id, holder| holder.update_from_view(shared, &view, id));
+            self.all.retain(|id, holder| holder.update_from_view(&view, id));
             self.view_revision = Some(view.rev());
         }
 

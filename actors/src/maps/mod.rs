@@ -20,7 +20,7 @@
 //! Each of the last five parts is a type that owns its state. They share only the [`map_core`], whose [`holders`] are
 //! the one record of what each peer has.
 //!
-//! - A *holder* is another node that has the map open. A *legacy* holder runs version 0.1.2.
+//! - A *holder* is another node that has the map open.
 //! - A *turn* is one pass over a map, in which each part starts the work that is due.
 //! - A *tombstone* is a write without a value, which removes its key.
 //! - A *cutoff* is the write time before which a copy has dropped entries, by expiry or by eviction.
@@ -34,7 +34,6 @@ pub(crate) mod handles;
 mod history;
 mod holders;
 mod job;
-pub(crate) mod legacy;
 pub(crate) mod local_map;
 pub(crate) mod local_maps;
 mod map_core;

@@ -1,4 +1,4 @@
-//! The messages between the replicators of two nodes that both support wire version 4.
+//! The messages between the replicators of two nodes.
 //!
 //! The [`Cutoffs`] of an evicting copy are the times before which it has dropped entries.
 //!
@@ -54,8 +54,8 @@ pub(super) struct Profile {
     pub(super) history: History,
     /// Whether the node has finished opening the map.
     pub(super) is_open: bool,
-    /// Whether the copy has all entries. With wire version 5, a flush on the receiver waits for the copy only
-    /// if this is true, and the sender greets the receiver again when the value changes.
+    /// Whether the copy has all entries. A flush on the receiver waits for the copy only if this is true, and the
+    /// sender greets the receiver again when the value changes.
     pub(super) is_synced: bool,
 }
 
@@ -151,6 +151,23 @@ impl PeerMessage for Push {
     const KIND: &'static str = "memberlist.map.push/1";
 }
 
+/// A broadcast of the sender's writes to the maps that have too many holders for a [`Push`] to each.
+#[derive(Message, Serialize, Deserialize)]
+#[rtype(result = "()")]
+pub(crate) struct Changes(pub(super) Vec<MapChanges>);
+
+impl PeerMessage for Changes {
+    const KIND: &'static str = "memberlist.writes/1";
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct MapChanges {
+    pub(super) name: String,
+    /// The fingerprint of the map's key and value types on the writing node.
+    pub(super) fingerprint: u32,
+    pub(super) writes: Vec<Write>,
+}
+
 /// Asks a peer to fetch every write that it lacks from the sender's copy of the map.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Receipt")]
@@ -164,7 +181,7 @@ impl PeerMessage for Confirm {
 }
 
 /// Asks which writes the responder's copy of the map accepts. The response is `None` unless the member has a
-/// synced copy. Requires wire version 5.
+/// synced copy.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Option<Limits>")]
 pub(crate) struct GetLimits {
@@ -193,7 +210,7 @@ pub(super) struct Capacity {
 }
 
 /// Compares two copies of an evicting map, after a greeting. The response is `None` unless the member has an
-/// evicting copy. Requires wire version 5.
+/// evicting copy.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Option<Compared>")]
 pub(crate) struct Compare {
@@ -219,7 +236,7 @@ pub(crate) struct Compared {
     pub(super) checksum: u64,
 }
 
-/// A [`Fetch`] that also omits the writes before the cutoffs. Requires wire version 5.
+/// A [`Fetch`] that also omits the writes before the cutoffs.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Option<Fetched>")]
 pub(crate) struct FetchKept(pub(super) Fetch, pub(super) Cutoffs);
@@ -230,7 +247,7 @@ impl PeerMessage for FetchKept {
 }
 
 /// Asks for the latest writes to a few keys that the sender may have evicted. The response is `None` unless the
-/// member has a synced copy. Requires wire version 5.
+/// member has a synced copy.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Option<Vec<Write>>")]
 pub(crate) struct LookUp {

@@ -112,32 +112,18 @@ impl MessagingContext {
         when_alone: WhenAlone,
     ) -> Result<BroadcastSent, SendError> {
         let bytes = peer_message::encode(message)?;
-        let has_peers = self.core.view.borrow().alive_count() > 1;
-        if has_peers {
-            return self.broadcast_checked(&MessageType::of::<M>(), bytes);
-        }
-
-        // The broadcast will be delivered to members that are not known yet. Those members may not support type
-        // fingerprints.
-        self.shared.check_kind(M::KIND)?;
-        self.queue_broadcast(M::KIND.into(), Broadcast::new(bytes), when_alone)
+        self.broadcast_checked(&MessageType::of::<M>(), bytes, when_alone)
     }
 
-    /// Queues a broadcast, tagged with the fingerprint of its type. A member would drop a tagged broadcast if
-    /// it did not support version 4 of the wire protocol. So the fingerprint is included only if all members
-    /// support that version.
+    /// Queues a broadcast, tagged with the fingerprint of its type.
     pub(crate) fn broadcast_checked(
         &self,
         message_type: &MessageType,
         bytes: Bytes,
+        when_alone: WhenAlone,
     ) -> Result<BroadcastSent, SendError> {
-        let broadcast = Broadcast::new(bytes);
-        match message_type.tagged_kind() {
-            Some(tagged_kind) if self.shared.all_have_version_4() => {
-                self.queue_broadcast(tagged_kind.to_owned().into(), broadcast, WhenAlone::Discard)
-            }
-            _ => self.broadcast(message_type.kind(), broadcast),
-        }
+        let wire_kind = self.shared.wire_kind(message_type)?;
+        self.queue_broadcast(wire_kind.to_owned().into(), Broadcast::new(bytes), when_alone)
     }
 
     fn queue_broadcast(

@@ -31,8 +31,7 @@ pub struct MapMetrics {
     /// - The members use incompatible types.
     pub differing_holders: Vec<Name>,
     /// The members that have the map open without a TTL, while some other member uses a TTL for the same map.
-    /// Entries never expire on the listed members. The list may include this node. Version 0.1.2 does not
-    /// support TTLs, so a map never has a TTL on nodes that run that version.
+    /// Entries never expire on the listed members. The list may include this node.
     pub holders_without_ttl: Vec<Name>,
     /// The number of failed attempts to save the map to its file.
     pub save_failures: u64,

@@ -162,7 +162,7 @@ impl DropReason {
     /// Returns the drop reason to count when this node rejects a peer with `refusal`.
     pub(crate) fn refused(refusal: &Refusal) -> Self {
         match refusal {
-            Refusal::Version => Self::RefusedVersion,
+            Refusal::Version | Refusal::TooOld(_) => Self::RefusedVersion,
             Refusal::Address => Self::RefusedAddress,
             Refusal::NameTaken => Self::RefusedName,
             _ => Self::RefusedOther,

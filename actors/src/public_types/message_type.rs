@@ -77,11 +77,8 @@ const MAX_LISTED_CHANGES: usize = 5;
 /// Some data is not covered by the type check, and can be decoded incorrectly if its type changes. Use a new
 /// `KIND` or JSON when you change the type of any of the following:
 ///
-/// - values exchanged with older releases of this library, as "Type checks" in the repository's `CHANGELOG.md`
-///   describes;
 /// - `Shared<T>` with the HashiCorp wire protocol;
 /// - casts, broadcasts and `Shared<T>` updates whose `KIND` or `KEY` is longer than 58 bytes;
-/// - a broadcast that is queued before the node knows any peer;
 /// - data that you encode to bytes yourself;
 /// - a tuple, if you swap two elements that have the same type;
 /// - tuple elements that follow a `Json` element;

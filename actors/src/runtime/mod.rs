@@ -161,13 +161,6 @@ impl Core {
         view.get(id.name()).filter(|member| member.id == *id && member.state.is_present()).cloned()
     }
 
-    /// Returns true if this node and `member` send each other clock readings. They do so only if both support
-    /// protocol version 3. Both ends of a link must reach the same result, so the check is symmetric.
-    pub(crate) fn exchanges_clocks(&self, member: &Member) -> bool {
-        let wire = self.config.wire;
-        wire.has_version_3(member.versions) && wire.has_version_3(self.view.borrow().local().versions)
-    }
-
     /// Returns up to `count` random peers that are alive or suspect.
     pub(crate) fn random_peers(&self, count: usize, rng: &mut Xoshiro256PlusPlus) -> Vec<Arc<Member>> {
         let view = self.view();

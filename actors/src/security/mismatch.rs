@@ -158,6 +158,22 @@ pub(crate) fn refused(
     );
 }
 
+/// Records and logs a node that a peer has admitted, but that is too old for this node.
+pub(crate) fn refused_old_member(core: &Core, member: &NodeId, addr: SocketAddr) {
+    let reason = Refusal::TooOld(member.shared_name().clone());
+    let subject = Subject::node(member, addr);
+    core.refused.note(&subject, || reason.to_string());
+    log!(
+        core,
+        LogLine::Refused.of(subject),
+        warn[RefusedPeer],
+        peer = %logs::node(member),
+        %addr,
+        why = %logs::text(&reason),
+        "ignored a member that a peer has admitted"
+    );
+}
+
 /// Returns a description of the protocol versions of an incompatible peer and of this node.
 fn compare_versions(peer: Versions, local: Versions) -> String {
     let both =

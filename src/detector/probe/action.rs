@@ -114,17 +114,6 @@ impl Action {
 /// An ordered list of actions.
 pub type Actions = SmallVec<[Action; 4]>;
 
-/// The outcome of a ping over a stream.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StreamPingOutcome {
-    /// A valid ack arrived before the deadline.
-    Answered,
-    /// The host refused the connection because nothing is listening on the port.
-    Refused,
-    /// The response to the ping was missing or invalid.
-    Silent,
-}
-
 /// The reason why an application ping failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PingFailure {

@@ -29,12 +29,11 @@ use std::time::{Duration, Instant};
 use smallvec::smallvec;
 
 use super::round::{ProbePhase, ProbeRound};
-use super::{Action, Actions, Detector, Expected, ProbeDropReason, ProbeKind, StreamPingOutcome};
+use super::{Action, Actions, Detector, Expected, ProbeDropReason, ProbeKind};
 use crate::membership::{MemberState, NodeId, View};
 
 /// The result of a ping over a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum DialOutcome {
     /// A valid ack arrived before the deadline.
     Answered,
@@ -48,19 +47,8 @@ pub enum DialOutcome {
     Unanswered,
 }
 
-impl From<StreamPingOutcome> for DialOutcome {
-    fn from(outcome: StreamPingOutcome) -> Self {
-        match outcome {
-            StreamPingOutcome::Answered => Self::Answered,
-            StreamPingOutcome::Refused => Self::Refused,
-            StreamPingOutcome::Silent => Self::Unanswered,
-        }
-    }
-}
-
 /// How this node's traffic reaches a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Route {
     /// Whether connections pass through a proxy, such as the sidecar of a service mesh.
     pub is_proxied: bool,
@@ -110,20 +98,6 @@ fn interpret(outcome: DialOutcome, route: Route, after_fin: bool) -> Finding {
 }
 
 impl Detector {
-    /// Like [`Detector::dial_ended`], for a direct route with UDP.
-    ///
-    /// # Errors
-    /// Returns [`ProbeDropReason::UnknownSequence`] if no ping with this sequence number is pending.
-    pub fn stream_ping(
-        &mut self,
-        seq: u32,
-        outcome: StreamPingOutcome,
-        view: &View,
-        now: Instant,
-    ) -> Result<Actions, ProbeDropReason> {
-        self.dial_ended(seq, outcome.into(), Route::default(), view, now)
-    }
-
     /// Handles the outcome of a ping that was sent over a stream.
     ///
     /// An ack ends the probe round immediately. If `count_refusals` is enabled, a refused connection shortens

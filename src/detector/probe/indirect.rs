@@ -44,9 +44,6 @@ struct RelayedPing {
     target: Arc<Member>,
     /// The connection attempt to the target, for as long as it has not reached the target's host.
     pending_dial: Option<PendingDial>,
-    /// Whether this node can report an unreachable host to the peer that requested the ping. Both nodes must
-    /// use a protocol version that supports such reports.
-    supports_silence_reports: bool,
     step: RelayStep,
     /// The time after which even a late ack is not forwarded any more.
     expires: Instant,
@@ -90,7 +87,7 @@ impl RelayedPing {
         let mut messages: SmallVec<[Message; 1]> = smallvec![self.nack()];
 
         let is_unreachable = self.pending_dial.is_some_and(|dial| !dial.was_node_stalled(now));
-        if is_unreachable && can_report_unreachable && self.supports_silence_reports {
+        if is_unreachable && can_report_unreachable {
             // On the wire, the report is a suspect message with this evidence and no helpers of its own.
             let report = Suspect::of(&self.target, local.id.shared_name(), Evidence::Silent { helpers: 0 });
             messages.push(Message::Suspect(report));
@@ -206,10 +203,10 @@ impl Detector {
         rng: &mut impl Rng,
     ) -> Result<Action, ProbeDropReason> {
         let target = pingable(view, request).ok_or(ProbeDropReason::UnknownTarget)?;
-        let Some(requester) = member_at(view, &request.from, from) else {
+        if member_at(view, &request.from, from).is_none() {
             let nack = Nack { seq: request.seq };
             return Ok(Action::bare_response(from, request.from.run(), Message::Nack(nack)));
-        };
+        }
         if self.relays.is_requester_at_limit(from, self.config.max_relays_per_source) {
             return Err(ProbeDropReason::TooManyRelaysOfSource);
         }
@@ -219,16 +216,12 @@ impl Detector {
 
         let seq = self.register_ping(Expected::Relay, rng);
         let (step, due) = self.first_relay_step(target, now);
-        let wire = self.config.wire;
-        let supports_silence_reports =
-            wire.has_version_3(requester.versions) && wire.has_version_3(view.local().versions);
         let relay = RelayedPing {
             requester: from,
             requester_run: request.from.run(),
             requester_seq: request.seq,
             target: target.clone(),
             pending_dial: None,
-            supports_silence_reports,
             step,
             expires: now + self.config.suspicion_base().max(self.config.probe_timeout),
         };
@@ -251,7 +244,7 @@ impl Detector {
 
     /// Runs the steps of the relays that are due.
     pub(super) fn relays_on_time(&mut self, view: &View, now: Instant, actions: &mut Actions) {
-        let can_report_unreachable = self.can_report_unreachable();
+        let can_report_unreachable = self.can_report_unreachable() && self.config.wire.has_evidence();
         let relays = &mut self.relays;
         while let Some(seq) = relays.timers.pop_due(now) {
             // A relay that has already ended leaves its timer behind.

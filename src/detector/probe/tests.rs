@@ -89,8 +89,8 @@ impl Fixture {
         self.detector.indirect_ping(request, addr(from), &self.view, self.now, &mut self.rng)
     }
 
-    fn stream_ping(&mut self, seq: u32, outcome: StreamPingOutcome) -> Result<Actions, ProbeDropReason> {
-        self.detector.stream_ping(seq, outcome, &self.view, self.now)
+    fn stream_ping(&mut self, seq: u32, outcome: DialOutcome) -> Result<Actions, ProbeDropReason> {
+        self.detector.dial_ended(seq, outcome, Route::default(), &self.view, self.now)
     }
 
     fn lose_pings(&mut self, count: usize) {
@@ -278,10 +278,10 @@ fn stream_ack_ends_the_round_immediately() {
     fixture.step();
     let mut dialled = |outcome| fixture.stream_ping(seq, outcome);
     // Without `count_refusals`, a refusal is ignored like a missing response.
-    assert_eq!(dialled(StreamPingOutcome::Silent), Ok(Actions::new()));
-    assert_eq!(dialled(StreamPingOutcome::Refused), Ok(Actions::new()));
-    assert!(matches!(&dialled(StreamPingOutcome::Answered).unwrap()[..], [Action::UdpLost { .. }]));
-    assert_eq!(dialled(StreamPingOutcome::Answered), Err(ProbeDropReason::UnknownSequence));
+    assert_eq!(dialled(DialOutcome::Unanswered), Ok(Actions::new()));
+    assert_eq!(dialled(DialOutcome::Refused), Ok(Actions::new()));
+    assert!(matches!(&dialled(DialOutcome::Answered).unwrap()[..], [Action::UdpLost { .. }]));
+    assert_eq!(dialled(DialOutcome::Answered), Err(ProbeDropReason::UnknownSequence));
     assert!(!fixture.step().iter().any(|a| matches!(a, Action::Accuse { .. })));
 }
 
@@ -611,7 +611,7 @@ fn prober_that_is_refused_waits_briefly_for_its_helpers_and_suspects_the_target(
     let seq = pings(&fixture.step())[0].seq;
     let start = fixture.now;
     fixture.step();
-    assert_eq!(fixture.stream_ping(seq, StreamPingOutcome::Refused), Ok(Actions::new()));
+    assert_eq!(fixture.stream_ping(seq, DialOutcome::Refused), Ok(Actions::new()));
     let actions = fixture.step();
     assert!(matches!(&actions[..], [Action::Accuse { evidence: Evidence::Refused, .. }]), "{actions:?}");
     assert_eq!((fixture.now - start, fixture.detector.score()), (ms(700), 0));
@@ -627,7 +627,7 @@ fn helper_dials_before_its_nack_and_suspects_a_target_that_refuses() {
     let dials = fixture.step();
     let [Action::StreamPing { seq, addr: to, .. }] = dials[..] else { panic!("{dials:?}") };
     assert_eq!((fixture.now - start, to), (fixture.detector.config.nack_delay() / 4, addr(2)));
-    let told = fixture.stream_ping(seq, StreamPingOutcome::Refused).unwrap();
+    let told = fixture.stream_ping(seq, DialOutcome::Refused).unwrap();
     let all: Vec<_> = messages(&told).collect();
     assert!(
         matches!(&all[..], [Message::Nack(Nack { seq: 70 }), Message::Suspect(s)] if s.evidence == Evidence::Refused)
@@ -636,7 +636,7 @@ fn helper_dials_before_its_nack_and_suspects_a_target_that_refuses() {
 
     // The helper sends a plain nack on time if the connection is not refused, or if the helper has left the
     // cluster.
-    for outcome in [StreamPingOutcome::Silent, StreamPingOutcome::Refused] {
+    for outcome in [DialOutcome::Unanswered, DialOutcome::Refused] {
         fixture.indirect_ping(&request, 1).unwrap();
         let start = fixture.now;
         let dials = fixture.step();
@@ -655,19 +655,19 @@ fn helper_dials_before_its_nack_and_suspects_a_target_that_refuses() {
 
 /// Runs one liveness check to completion and returns the final actions. An `outcome` of `None` means no
 /// response at all.
-fn checked(fixture: &mut Fixture, outcome: Option<StreamPingOutcome>) -> Vec<Action> {
+fn checked(fixture: &mut Fixture, outcome: Option<DialOutcome>) -> Vec<Action> {
     // Disable regular probes.
     fixture.detector.next_probe = [None, None];
     let ping = fixture.step();
     let seq = pings(&ping)[0].seq;
     assert!(matches!(ping[..], [Action::Send { to, .. }] if to == addr(1)));
-    if outcome != Some(StreamPingOutcome::Answered) {
+    if outcome != Some(DialOutcome::Answered) {
         let dial = fixture.step();
         assert!(matches!(dial[..], [Action::StreamPing { addr: to, .. }] if to == addr(1)));
     }
 
     let actions = match outcome {
-        Some(StreamPingOutcome::Answered) => fixture.ack(seq).unwrap().into_iter().collect(),
+        Some(DialOutcome::Answered) => fixture.ack(seq).unwrap().into_iter().collect(),
         Some(outcome) => fixture.stream_ping(seq, outcome).unwrap().into_vec(),
         None => fixture.step(),
     };
@@ -680,8 +680,8 @@ fn member_whose_name_is_claimed_is_checked_out_of_turn() {
     let silence = Evidence::NoAnswer { direct: true, helpers: 0, nacks: 0, healthy: true };
     let outcomes = [
         (None, Some(silence)),
-        (Some(StreamPingOutcome::Refused), Some(Evidence::Refused)),
-        (Some(StreamPingOutcome::Answered), None),
+        (Some(DialOutcome::Refused), Some(Evidence::Refused)),
+        (Some(DialOutcome::Answered), None),
     ];
     for (outcome, evidence) in outcomes {
         let mut fixture = Fixture::new(1);
@@ -695,7 +695,7 @@ fn member_whose_name_is_claimed_is_checked_out_of_turn() {
 #[test]
 fn claimant_is_admitted_only_if_it_responds() {
     for (outcome, found) in
-        [(None, false), (Some(StreamPingOutcome::Refused), false), (Some(StreamPingOutcome::Answered), true)]
+        [(None, false), (Some(DialOutcome::Refused), false), (Some(DialOutcome::Answered), true)]
     {
         let mut fixture = Fixture::new(0);
         fixture.detector.claimant(Arc::new(member(1)), fixture.now);

@@ -114,10 +114,7 @@ impl Detector {
         }
 
         let successor = self.neighbour.successor(view)?;
-        let wire = self.config.wire;
-        let is_supported =
-            wire.has_version_4(view.local().versions) && wire.has_version_4(successor.versions);
-        let can_watch = is_supported && self.is_pinged_over_streams(&successor);
+        let can_watch = self.config.wire.has_packet_streams() && self.is_pinged_over_streams(&successor);
         can_watch.then_some(successor)
     }
 

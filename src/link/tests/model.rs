@@ -13,7 +13,7 @@ use libfuzzer_sys::arbitrary::{self, Arbitrary};
 
 use crate::link::*;
 use crate::membership::NodeId;
-use crate::wire::link::{self as frames, Frame, MessageKind};
+use crate::wire::link::{self as frames, DeliveryMode, Frame, MessageFrame};
 use crate::wire::message::Receipt;
 use crate::wire::native;
 use crate::wire::state::Refusal;
@@ -385,8 +385,12 @@ impl Model {
         assert!(self.sender.was_sent(lane, number) && !self.sender.was_sent(lane, u64::MAX));
 
         let payload = &id.to_le_bytes();
-        let frame = Frame::Message { lane, number, what: MessageKind::Tell("k"), payload };
-        connection.to_receiver.extend(std::iter::repeat_n(encode(&frame, payload), copies as usize));
+        let frame = MessageFrame { lane, number, mode: DeliveryMode::OneWay, name: b"k", payload };
+        let mut bytes = Vec::with_capacity(32);
+        frame.begin(payload.len(), &mut bytes);
+        bytes.extend_from_slice(payload);
+        bytes.drain(..frames::LENGTH);
+        connection.to_receiver.extend(std::iter::repeat_n(bytes, copies as usize));
     }
 
     /// Delivers the next frame of the connection at `index`, unless the receiver must first acknowledge.
@@ -413,7 +417,7 @@ impl Model {
     }
 
     fn on_message(&mut self, index: usize, bytes: &[u8], receipt: Receipt) {
-        let Ok(Frame::Message { lane, number, payload, .. }) = frames::read(bytes) else {
+        let Some(Ok(MessageFrame { lane, number, payload, .. })) = MessageFrame::read(bytes) else {
             panic!("expected a message frame")
         };
         let id = u32::from_le_bytes(payload.try_into().expect("four bytes"));

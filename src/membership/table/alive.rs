@@ -126,7 +126,7 @@ impl Members {
 
     /// Performs the checks that apply only to messages about other nodes.
     fn check_peer(&self, alive: &Alive) -> Result<(), UpdateDropReason> {
-        if !alive.versions.can_talk_to(self.local.versions) {
+        if !alive.versions.can_talk_to(self.local.versions) || self.config.wire.is_too_old(alive.versions) {
             return Err(UpdateDropReason::Incompatible);
         }
         // Incarnations start at 1. A record with incarnation 0 would stay in the table without ever being

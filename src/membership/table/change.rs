@@ -35,7 +35,7 @@ reasons! {
         NotAllowed "not_allowed_member",
         /// The protocol version range in the update is invalid.
         Versions "versions",
-        /// The node's protocol versions are incompatible with the local node's.
+        /// The node's protocol versions are incompatible with the local node's, or are too old.
         Incompatible "incompatible",
         /// The table is full and has no dead or left member to evict.
         TableFull "table_full",

@@ -989,7 +989,7 @@ fn member_with_incompatible_versions_is_refused_alone() {
     let mut fixture = Fixture::with(Config { delegate_version, ..Config::lan() });
     let with_delegate_versions = |name: &str, delegate: [u8; 3]| {
         let [min, max, current] = delegate;
-        Alive { versions: Versions::from_bytes([1, 1, 1, min, max, current]), ..alive(name, RUN, 1, 2) }
+        Alive { versions: Versions::from_bytes([1, 6, 1, min, max, current]), ..alive(name, RUN, 1, 2) }
     };
     for delegate in [[0, 0, 0], [1, 1, 1], [3, 4, 3], [1, 3, 3]] {
         assert_eq!(

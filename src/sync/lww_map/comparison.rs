@@ -45,12 +45,7 @@ impl LwwMap {
         self.totals.checksum
     }
 
-    /// Returns the [checksum](Self::checksum) of the writes at or after `since`.
-    pub fn checksum_since(&self, since: u64) -> u64 {
-        self.checksum_within(since, Cutoffs::default())
-    }
-
-    /// Like [`checksum_since`](Self::checksum_since), but also leaves out the writes before `cutoffs`.
+    /// Like [`checksum`](Self::checksum), but leaves out the writes before `since` or `cutoffs`.
     pub fn checksum_within(&self, since: u64, cutoffs: Cutoffs) -> u64 {
         self.left_out_hashes(since, cutoffs).fold(self.checksum(), u64::wrapping_sub)
     }
@@ -86,15 +81,10 @@ impl LwwMap {
     /// Returns a digest of the map with at most `max_buckets` buckets. A small map uses fewer buckets,
     /// because a longer digest would cost more bytes than it saves in transferred entries.
     pub fn digest(&self, max_buckets: usize) -> Digest {
-        self.digest_since(0, max_buckets)
+        self.digest_within(0, Cutoffs::default(), max_buckets)
     }
 
-    /// Returns the [digest](Self::digest) of the writes at or after `since`.
-    pub fn digest_since(&self, since: u64, max_buckets: usize) -> Digest {
-        self.digest_within(since, Cutoffs::default(), max_buckets)
-    }
-
-    /// Like [`digest_since`](Self::digest_since), but also leaves out the writes before `cutoffs`.
+    /// Like [`digest`](Self::digest), but leaves out the writes before `since` or `cutoffs`.
     pub fn digest_within(&self, since: u64, cutoffs: Cutoffs, max_buckets: usize) -> Digest {
         let write_count = self.entries.len() - self.left_out_hashes(since, cutoffs).count();
 
@@ -142,15 +132,10 @@ impl LwwMap {
     ///
     /// A page holds at most `max_size` bytes, or a single larger write.
     pub fn page(&self, other: &Digest, after: Option<&[u8]>, max_size: usize) -> Page {
-        self.page_since(0, other, after, max_size)
+        self.page_within(0, Cutoffs::default(), other, after, max_size)
     }
 
-    /// Like [`page`](Self::page), but compares and returns only the writes at or after `since`.
-    pub fn page_since(&self, since: u64, other: &Digest, after: Option<&[u8]>, max_size: usize) -> Page {
-        self.page_within(since, Cutoffs::default(), other, after, max_size)
-    }
-
-    /// Like [`page_since`](Self::page_since), but also leaves out the writes before `cutoffs`.
+    /// Like [`page`](Self::page), but leaves out the writes before `since` or `cutoffs`.
     pub fn page_within(
         &self,
         since: u64,

@@ -1,20 +1,19 @@
 //! The frames that carry application messages over a link. The [parent module](super) shows their layout.
 
 use super::{LENGTH, Lane, read_kind_bytes, read_lane, read_u64};
+use crate::wire::WireError;
 use crate::wire::message::MAX_KIND;
-use crate::wire::{WireError, take};
 
 // The frame code for each `DeliveryMode`.
-pub(super) const ONE_WAY: u8 = 1;
-pub(super) const REQUEST_WITHIN: u8 = 2;
-pub(super) const BROADCAST: u8 = 3;
-pub(super) const REQUEST_UNTIL: u8 = 7;
+const ONE_WAY: u8 = 1;
+const BROADCAST: u8 = 3;
+const REQUEST: u8 = 7;
 
 /// The size of the fields that begin every such frame: its length, its code, the lane and the sequence
 /// number.
 const FIXED_FIELDS: usize = LENGTH + 1 + 1 + 8;
 
-/// A frame with an application message, in any version of the protocol.
+/// A frame with an application message.
 ///
 /// The handler's name stays encoded, so that a receiver can decode it once for a series of messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,11 +35,8 @@ pub struct MessageFrame<'a> {
 pub enum DeliveryMode {
     /// The message has no response.
     OneWay,
-    /// The message is a request with a timeout in milliseconds.
-    RequestWithin(u32),
-    /// The message is a request with a deadline, in milliseconds on the receiver's clock. This mode requires
-    /// [version 3](crate::wire::Wire::has_version_3).
-    RequestUntil(u64),
+    /// The message is a request with a deadline, in milliseconds on the receiver's clock.
+    Request(u64),
     /// The message is a broadcast, whose payload begins with its address.
     Broadcast,
 }
@@ -51,24 +47,20 @@ impl<'a> MessageFrame<'a> {
     #[inline]
     pub fn read(bytes: &'a [u8]) -> Option<Result<Self, WireError>> {
         let (&code, fields) = bytes.split_first()?;
-        let is_message = matches!(code, ONE_WAY | REQUEST_WITHIN | BROADCAST | REQUEST_UNTIL);
+        let is_message = matches!(code, ONE_WAY | BROADCAST | REQUEST);
         is_message.then(|| Self::read_fields(code, fields))
     }
 
     /// Decodes the fields that follow `code`, which must be the code of a message frame.
     #[inline]
-    pub(super) fn read_fields(code: u8, mut rest: &'a [u8]) -> Result<Self, WireError> {
+    fn read_fields(code: u8, mut rest: &'a [u8]) -> Result<Self, WireError> {
         let lane = read_lane(&mut rest)?;
         let number = read_u64(&mut rest)?;
         let name = if code == BROADCAST { &[] } else { read_kind_bytes(&mut rest)? };
 
         let mode = match code {
             ONE_WAY => DeliveryMode::OneWay,
-            REQUEST_UNTIL => DeliveryMode::RequestUntil(read_u64(&mut rest)?),
-            REQUEST_WITHIN => {
-                let timeout = take(&mut rest, 4)?.first_chunk().ok_or(WireError::Truncated)?;
-                DeliveryMode::RequestWithin(u32::from_le_bytes(*timeout))
-            }
+            REQUEST => DeliveryMode::Request(read_u64(&mut rest)?),
             _ => DeliveryMode::Broadcast,
         };
         Ok(Self { lane, number, mode, name, payload: rest })
@@ -89,8 +81,7 @@ impl<'a> MessageFrame<'a> {
         let name_field_len = 1 + self.name.len();
         let (code, variable_fields_len) = match self.mode {
             DeliveryMode::OneWay => (ONE_WAY, name_field_len),
-            DeliveryMode::RequestWithin(_) => (REQUEST_WITHIN, name_field_len + size_of::<u32>()),
-            DeliveryMode::RequestUntil(_) => (REQUEST_UNTIL, name_field_len + size_of::<u64>()),
+            DeliveryMode::Request(_) => (REQUEST, name_field_len + size_of::<u64>()),
             DeliveryMode::Broadcast => (BROADCAST, 0),
         };
         // The length prefix does not count itself.
@@ -107,10 +98,52 @@ impl<'a> MessageFrame<'a> {
             out.push(self.name.len() as u8);
             out.extend_from_slice(self.name);
         }
-        match self.mode {
-            DeliveryMode::RequestWithin(timeout) => out.extend_from_slice(&timeout.to_le_bytes()),
-            DeliveryMode::RequestUntil(deadline) => out.extend_from_slice(&deadline.to_le_bytes()),
-            DeliveryMode::OneWay | DeliveryMode::Broadcast => {}
+        if let DeliveryMode::Request(deadline) = self.mode {
+            out.extend_from_slice(&deadline.to_le_bytes());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each mode with a handler name, and its golden bytes.
+    const FRAMES: [(DeliveryMode, &str, &str); 4] = [
+        (
+            DeliveryMode::OneWay,
+            "cache.lookup/1",
+            "2000000001012c010000000000000e63616368652e6c6f6f6b75702f317061796c6f6164",
+        ),
+        (DeliveryMode::OneWay, "", "1200000001012c01000000000000007061796c6f6164"),
+        (
+            DeliveryMode::Request(1 << 40),
+            "k",
+            "1b00000007012c01000000000000016b00000000000100007061796c6f6164",
+        ),
+        (DeliveryMode::Broadcast, "", "1100000003012c010000000000007061796c6f6164"),
+    ];
+
+    #[test]
+    fn message_frames_keep_their_bytes_and_need_their_whole_header() {
+        for (mode, name, golden) in FRAMES {
+            let frame = MessageFrame {
+                lane: Lane::Ordered,
+                number: 300,
+                mode,
+                name: name.as_bytes(),
+                payload: b"payload",
+            };
+            let mut bytes = Vec::new();
+            frame.begin(frame.payload.len(), &mut bytes);
+            let header_len = bytes.len();
+            bytes.extend_from_slice(frame.payload);
+
+            assert_eq!(hex::encode(&bytes), golden);
+            assert_eq!(MessageFrame::read(&bytes[LENGTH..]), Some(Ok(frame)));
+            for end in LENGTH + 1..header_len {
+                assert_eq!(MessageFrame::read(&bytes[LENGTH..end]), Some(Err(WireError::Truncated)));
+            }
         }
     }
 }

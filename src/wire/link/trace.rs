@@ -4,8 +4,7 @@ use super::{finish_frame, start_frame};
 use crate::trace_context::TraceContext;
 use crate::wire::WireError;
 
-/// A frame that holds the trace context of the next message. Sent only to peers that support [version
-/// 4](crate::wire::Wire::has_version_4).
+/// A frame that holds the trace context of the next message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TraceFrame(pub TraceContext);
 

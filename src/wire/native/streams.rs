@@ -346,18 +346,6 @@ fn exchange_type(header: &StateHeader, step: Option<SyncStep>) -> u8 {
     }
 }
 
-/// Decodes a push/pull header or a refusal, and returns it with the number of bytes consumed.
-///
-/// # Errors
-/// Returns a [`WireError`] if the input is malformed, or if it is a step of a differential sync.
-pub fn decode_reply(bytes: &[u8]) -> Result<(Result<StateHeader, Refusal>, usize), WireError> {
-    let DecodedResponse { response, step, consumed } = decode_response_with_step(bytes)?;
-    if step.is_some() {
-        return Err(WireError::Malformed);
-    }
-    Ok((response, consumed))
-}
-
 /// The result of decoding the start of a push/pull message.
 pub(in crate::wire) struct DecodedResponse {
     /// The header, or the peer's refusal.
@@ -368,7 +356,7 @@ pub(in crate::wire) struct DecodedResponse {
     pub(in crate::wire) consumed: usize,
 }
 
-/// Like [`decode_reply`], but also accepts and returns a differential sync step.
+/// Decodes a push/pull header or a refusal.
 pub(in crate::wire) fn decode_response_with_step(bytes: &[u8]) -> Result<DecodedResponse, WireError> {
     let (wire, consumed) = decode_prefix::<Result<WireStateHeader<'_>, WireRefusal<'_>>>(bytes)?;
     let wire = match wire {

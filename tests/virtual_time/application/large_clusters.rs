@@ -4,7 +4,7 @@
 use std::any::Any;
 use std::net::SocketAddr;
 
-use actix_memberlist::network::Network;
+use actix_memberlist::network::{Dialing, Endpoint, Network};
 use actix_memberlist::{Cluster, Config, MemberState};
 use bytes::Bytes;
 use memberlist_protocol::membership::{Member, NodeId};
@@ -13,6 +13,7 @@ use memberlist_protocol::wire::message::{Alive, Remembered, StateHeader};
 use memberlist_protocol::wire::packet::header::Envelope;
 use memberlist_protocol::wire::state::{Question, State};
 use memberlist_protocol::wire::stream::StreamKind;
+use memberlist_tests::altered_network::{Alteration, Altered};
 use memberlist_tests::{World, addr, paused, secs, seed, silent};
 use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
@@ -21,12 +22,11 @@ use tokio::time::sleep;
 
 use super::delegates::{Behaviour, share};
 
-/// Returns one record per state for a member with wire version 2, which does not support delta push/pull.
+/// Returns one record per state for a member that exists only as a record.
 fn records(i: usize, states: &[MemberState]) -> impl Iterator<Item = Remembered> {
     let at = SocketAddr::from(([10, 5, (i / 250) as u8, (i % 250) as u8], 9));
     let mut alive =
         Alive::of(&Member::new(NodeId::new(format!("m{i}"), 1), at, 1, std::time::Instant::now()));
-    alive.versions.protocol.max = 2;
     alive.meta = vec![i as u8; 100].into();
     states.iter().map(move |state| Remembered { alive: alive.clone(), state: *state })
 }
@@ -92,11 +92,27 @@ fn periodic_push_pull_transfers_only_differences_and_shared_states() {
     });
 }
 
+/// Connects every dial to one address, so that a real node responds for the members that exist only as records.
+#[derive(Clone)]
+struct DialsOnly(SocketAddr);
+
+impl Alteration for DialsOnly {
+    fn dial(&self, endpoint: &dyn Endpoint, _: SocketAddr) -> Dialing {
+        endpoint.dial(self.0)
+    }
+}
+
 #[test]
 fn node_with_a_gossip_backlog_exchanges_differences_until_it_catches_up() {
     paused(async {
         let config = Config { probe_interval: secs(0), ..Config::lan() };
-        let world = World::cluster(2, config, 2).await;
+        let mut world = World::new(2, config);
+        for (node, peer) in [(0, 1), (1, 0)] {
+            world
+                .add(world.builder(node).network(Altered(world.network.clone(), DialsOnly(addr(peer)))))
+                .await;
+        }
+        world.meet().await;
         sleep(secs(60)).await;
         let _open = send_members(&world, 0, (0..2000).flat_map(|i| records(i, &[MemberState::Alive]))).await;
         // Only one in 2,000 of node 0's gossip packets goes to node 1.

@@ -7,7 +7,7 @@ use actix_memberlist_services::Services;
 use memberlist_tests::campaign::spawn;
 use memberlist_tests::one_way::{Blocked, Firewalls};
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// Returns three ready replicas, and a builder for a fourth. `adapt` applies to all of them.
 async fn cluster(adapt: fn(ClusterBuilder) -> ClusterBuilder) -> (World, Firewalls, ClusterBuilder) {
@@ -71,16 +71,6 @@ fn peers_that_cannot_dial_do_not_keep_a_healthy_replica_unready() {
 }
 
 #[test]
-fn older_peers_are_not_asked_to_dial() {
-    paused(async {
-        let (mut world, firewalls, builder) = cluster(|node| node.max_wire_version(4)).await;
-        firewalls.block(addr(3), Some(Blocked::Inbound));
-        world.add(builder.max_wire_version(5)).await;
-        world.wait_until(ms(100), is_ready).await.unwrap();
-    });
-}
-
-#[test]
 fn replica_behind_a_slow_link_is_not_taken_for_unreachable() {
     paused(async {
         let (mut world, _firewalls, builder) = cluster(|node| node).await;
@@ -92,21 +82,28 @@ fn replica_behind_a_slow_link_is_not_taken_for_unreachable() {
     });
 }
 
-/// Returns the number of connections that all nodes open in the first 100 ms of a join.
+/// Returns the number of connections that all nodes open in the first 100 ms of a join. Only a node with a seed source
+/// runs the check.
 async fn connections_of_a_join(
     adapt: fn(ClusterBuilder) -> ClusterBuilder,
     has_mesh: bool,
-    wire_version: u8,
+    has_seed_source: bool,
 ) -> u64 {
-    let (mut world, _firewalls, builder) = cluster(adapt).await;
+    let (mut world, firewalls, builder) = cluster(adapt).await;
     for node in (0..4).filter(|_| has_mesh) {
         world.network.set_sidecar(addr(node), Some(Sidecar::Running));
     }
     let dialled = |world: &World| world.nodes.iter().map(|node| node.metrics().streams_dialled).sum::<u64>();
     let before = dialled(&world);
 
-    world.add(builder.max_wire_version(wire_version)).await;
-    sleep(ms(100)).await;
+    let end = Instant::now() + ms(100);
+    if has_seed_source {
+        world.add(builder).await;
+    } else {
+        world.add(adapt(world.builder(3).network(firewalls.network()))).await;
+        world.nodes[3].join(&[&seed(0), &seed(1), &seed(2)]).await.unwrap();
+    }
+    sleep_until(end).await;
     assert!(is_ready(&world));
     dialled(&world) - before
 }
@@ -115,8 +112,8 @@ async fn connections_of_a_join(
 fn check_opens_one_connection_also_without_udp_and_in_a_mesh() {
     let transports: [fn(ClusterBuilder) -> ClusterBuilder; 2] = [|node| node, |node| node.tcp_only(true)];
     for (transport, has_mesh) in [(transports[0], false), (transports[1], false), (transports[1], true)] {
-        let [unchecked, checked] =
-            [4, 5].map(|version| paused(connections_of_a_join(transport, has_mesh, version)));
+        let [unchecked, checked] = [false, true]
+            .map(|has_seed_source| paused(connections_of_a_join(transport, has_mesh, has_seed_source)));
         assert_eq!(checked, unchecked + 1);
     }
 }

@@ -12,6 +12,7 @@ mod join;
 mod join_check;
 mod join_state;
 mod last_replica;
+mod old_peers;
 mod platforms;
 mod resolver;
 mod restart;

@@ -108,17 +108,6 @@ fn bootstrap_on_the_builder_makes_a_lone_node_ready_after_it_has_tried_its_seeds
 }
 
 #[test]
-fn peer_of_an_earlier_release_counts_as_part_of_the_running_cluster() {
-    paused(async {
-        let mut world = World::new(4, Config::lan());
-        start(&mut world, &[NEW], true).await;
-        world.add(builder(&world, 1, OLD, true).max_wire_version(4)).await;
-        start(&mut world, &[OLD], true).await;
-        assert_eq!(world.nodes[2].join_state(), JoinState::Joined);
-    });
-}
-
-#[test]
 fn seed_that_closes_connections_without_a_response_does_not_stall_a_first_start() {
     paused(async {
         let mut world = World::new(5, Config::lan());

@@ -204,7 +204,7 @@ fn new_node_is_its_only_member_and_reports_its_versions() {
         let versions = view.local().versions;
         assert_eq!(versions, Versions::CURRENT);
         let spoken = [versions.protocol, versions.delegate].map(|v| (v.min, v.max, v.current));
-        assert_eq!(spoken, [(1, 5, 1), (0, 0, 0)]);
+        assert_eq!(spoken, [(1, 6, 1), (0, 0, 0)]);
     });
 }
 

@@ -112,9 +112,10 @@ fn unreachable_node_reports_it_and_recovers() {
         let machine = Machine::new(&world, &[5, 55], host(&[eth(5)]));
         world.network.unplug(addr(55));
         let (events, listener) = record();
-        // With this version, the node cannot ask a peer to dial it, and learns of the fault from missing probes.
-        let node = world.builder(5).advertise_addr(addr(55)).network(machine).max_wire_version(4);
-        world.add(node.subscribe_node(listener.recipient()).seeds(seed(0))).await;
+        // A node without seeds asks no peer to dial it, and learns of the fault from missing probes.
+        let node = world.builder(5).advertise_addr(addr(55)).network(machine);
+        world.add(node.subscribe_node(listener.recipient())).await;
+        world.join([5]).await;
         let is_ready = |world: &World| world.nodes[5].join_state().is_ready();
         assert!(world.wait_until(secs(5), is_ready).await.is_some(), "the problem is not detected yet");
         assert!(world.wait_until(UNREACHABLE_TIMEOUT, |world| !is_ready(world)).await.is_some());

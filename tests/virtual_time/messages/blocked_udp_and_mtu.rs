@@ -370,7 +370,7 @@ impl NarrowCase {
 }
 
 #[test]
-fn long_broadcast_of_an_earlier_release_is_passed_on() {
+fn broadcast_from_a_peer_with_larger_packets_is_passed_on() {
     with_cluster(7, settings(), 30, async |world| {
         let recorders: Vec<_> = world.nodes.iter().map(listen).collect();
         let bytes = Bytes::from(vec![7; 1300]);

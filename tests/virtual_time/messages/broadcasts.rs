@@ -251,37 +251,6 @@ fn broadcast_relays_repair_lost_datagrams_and_dead_relays() {
 }
 
 #[test]
-fn broadcasts_go_by_gossip_while_a_member_is_of_the_first_release() {
-    with_cluster(23, Config::lan(), 12, async |mut world| {
-        let old = world.builder(12).of_version_1().start().await.expect("the node starts");
-        old.join(&["10.0.0.1:7946"]).await.expect("the join succeeds");
-        world.nodes.push(old);
-        world.all_see(13, TIMEOUT).await;
-        let recorders: Vec<_> = world.nodes.iter().map(listen).collect();
-        let relayed =
-            |world: &World| -> u64 { world.nodes.iter().map(|node| node.metrics().broadcasts_relayed).sum() };
-        for node in &world.nodes {
-            broadcast(node, "from each");
-        }
-        for heard in &recorders {
-            until(heard, 12).await;
-        }
-        sleep(TIMEOUT).await;
-        let unknown = world.nodes[12].metrics().dropped["kind"];
-        assert_eq!((relayed(&world), unknown), (0, 0), "the old node must not receive unknown message kinds");
-        // Once the old node has left, broadcasts are relayed.
-        world.nodes[12].leave(TIMEOUT).await.expect("the node leaves");
-        sleep(TIMEOUT).await;
-        broadcast(&world.nodes[3], "to the others");
-        for (i, heard) in recorders[..12].iter().enumerate().filter(|(i, _)| *i != 3) {
-            until(heard, 13).await;
-            assert_eq!(heard.borrow().len(), 13, "n{i:03}");
-        }
-        assert_eq!(relayed(&world), 4, "one member per group relays the broadcast");
-    });
-}
-
-#[test]
 fn broadcasts_beyond_the_relay_rate_go_by_gossip() {
     with_cluster(24, Config::lan(), 3, async |world| {
         let recorders: Vec<_> = world.nodes.iter().map(listen).collect();

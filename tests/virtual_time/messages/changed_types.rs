@@ -18,7 +18,7 @@ use futures_util::{StreamExt, stream};
 use memberlist_tests::log::Log;
 use memberlist_tests::members::with_cluster;
 use memberlist_tests::recorder::record;
-use memberlist_tests::{World, ms, paused, secs};
+use memberlist_tests::{World, ms, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -269,32 +269,5 @@ fn held_messages_are_bounded_and_refused_if_their_sender_cannot_be_asked() {
         world.peer(0, 1).cast(&Narrower::new(1, 0)).unwrap();
         sleep(secs(1)).await;
         assert_eq!(*received.borrow(), [Pay::new(1, 0)]);
-    });
-}
-
-#[test]
-fn released_node_receives_everything_as_before() {
-    paused(async {
-        let mut world = World::new(1, Config { push_pull_interval: secs(3600), ..Config::lan() });
-        world.start(1).await;
-        world.add(world.builder(1).of_version_1()).await;
-        world.join([1]).await;
-        sleep(secs(30)).await;
-        let (node, peer, received) = (&world.nodes[0], world.peer(0, 1), serve(&world.nodes[1]));
-        world.nodes[1].serve_upload(handler_fn(async |_: Upload<Pay>| ())).unwrap().detach();
-        // A message with a fingerprint or a schema would be refused.
-        peer.cast(&Swapped::new(1, 0)).unwrap();
-        for len in [0, LARGE] {
-            node.broadcast(&Swapped::new(1, len)).unwrap().await.unwrap();
-        }
-        assert_eq!(peer.upload(&Swapped::new(1, 0), stream::empty()).await, Ok(()));
-        sleep(secs(1)).await;
-        assert_eq!(received.borrow().len(), 3);
-
-        let narrower = Shared::new(Narrower::new(1, 0));
-        node.share_value(&narrower).unwrap();
-        sleep(secs(1)).await;
-        // The released node shares nothing, so it counts each key that it receives: the state, and no schemas.
-        assert_eq!(dropped(&world.nodes[1], "unshared"), 1);
     });
 }

@@ -10,7 +10,7 @@ use actix_memberlist::internal::{at_handler, serve_named};
 use actix_memberlist::{AskError, Cause, Cluster, Config, NotSent, PeerMessage, StartError};
 use memberlist_tests::log::Log;
 use memberlist_tests::members::with_cluster;
-use memberlist_tests::{World, ms, paused, secs, seed};
+use memberlist_tests::{World, ms, paused, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -252,19 +252,6 @@ fn schemas_refuse_types_that_would_be_misread_and_accept_the_others() {
     with_cluster(4, Config::lan(), 2, async |world| {
         check_each_pair(&world.nodes[0], &world.nodes[1]).await;
         assert_eq!(world.nodes[1].metrics().links_open, 1, "type mismatches must not break the link");
-    });
-}
-
-#[test]
-fn node_of_the_first_release_gets_no_schemas_and_reads_what_it_can() {
-    with_cluster(5, Config::lan(), 1, async |world| {
-        let old = world.builder(1).of_version_1().start().await.unwrap();
-        old.join(&[&seed(0)]).await.unwrap();
-        let (_, bank) = Bank::open();
-        old.serve::<swapped::Served>(bank.recipient()).unwrap().detach();
-        let sent = world.nodes[0].peers()[0].send(&swapped::Sent::default()).unwrap().await;
-        assert_eq!(sent, Ok(()));
-        old.shutdown().await;
     });
 }
 

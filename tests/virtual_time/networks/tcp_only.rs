@@ -179,43 +179,6 @@ fn members_with_and_without_the_setting_form_one_cluster() {
 }
 
 #[test]
-fn member_with_wire_version_3_gets_datagrams_and_no_packet_stream() {
-    for (tcp_only, seed) in
-        [false, true].into_iter().flat_map(|mode| seeds(SEEDS).map(move |seed| (mode, seed)))
-    {
-        paused(async {
-            // Without periodic push/pulls, any long-lived stream is a packet stream.
-            let config = Config { push_pull_interval: secs(0), ..Config::lan() };
-            let world = cluster_with(Plain, 4, seed, |i, node| match i {
-                2 => node.config(config.clone()).max_wire_version(3),
-                _ => node.config(config.clone()).tcp_only(tcp_only),
-            })
-            .await;
-            sleep(secs(20)).await;
-            let (events, tap) = (Events::record(&world), Tap::default());
-            world.network.tap(tap.clone());
-            for _ in 0..20 {
-                sleep(secs(1)).await;
-                assert_eq!(world.nodes[2].metrics().packet_streams, 0, "seed {seed}");
-            }
-            assert!(!tap.streams().iter().any(|stream| stream.to == addr(2)), "seed {seed}");
-            assert!(tap.datagrams().iter().any(|datagram| datagram.to == addr(2)), "seed {seed}");
-            let mut dropped = world.nodes[2].metrics().dropped;
-            // Gossip that repeats a known update is dropped as stale.
-            dropped.retain(|reason, count| *count > 0 && *reason != "stale");
-            assert!(dropped.is_empty(), "seed {seed}: {dropped:?}");
-            for of in [0, 2] {
-                assert!(time_of_tag_change(&world, of, "green").await <= secs(1), "seed {seed}, node {of}");
-            }
-            assert!(!events.has_suspicion(), "seed {seed}");
-            world.kill(1).await;
-            assert!(time_until(&world, &[1], Dead).await <= secs(6), "seed {seed}");
-            assert_eq!(events.false_death(&[1]), None, "seed {seed}");
-        });
-    }
-}
-
-#[test]
 #[cfg_attr(debug_assertions, ignore = "takes over half a minute in a debug build")]
 fn cluster_with_more_members_than_packet_streams_stays_healthy() {
     const NODES: usize = 270;

@@ -189,7 +189,7 @@ pub(crate) async fn query_peers_once(node: Arc<JoiningContext>) {
 }
 
 /// Returns the longest-running peers, oldest first. Peers with an unknown start time sort first. The start
-/// time is unknown if the peer runs an older release, or if the peer's member record has no space for it.
+/// time is unknown if the peer's member record has no space for it.
 fn oldest_peers(core: &Core) -> Vec<Arc<Member>> {
     let mut peers = other_members(core);
     peers.retain(|member| member.state.is_present());

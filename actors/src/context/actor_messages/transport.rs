@@ -31,11 +31,7 @@ pub(crate) enum PushPull {
     /// before the restart.
     Rejoin,
     /// A push/pull shortly after a join, performed to discover other nodes that joined at the same time.
-    FollowUp {
-        /// Whether the peer supports incremental requests. Such a request lists the member records that this
-        /// node already has.
-        lists: bool,
-    },
+    FollowUp,
     /// A push/pull that restores contact with a member that was unreachable. The push/pull starts as soon as
     /// the member responds again.
     Heal,
@@ -47,10 +43,10 @@ pub(crate) enum PushPull {
 }
 
 impl PushPull {
-    /// Returns [`Self::Differences`] if a push/pull with `partner` should exchange only the member records
+    /// Returns [`Self::Differences`] if a push/pull should exchange only the member records
     /// that differ. Otherwise, returns `self`.
-    pub(crate) fn or_differences(self, view: &View, partner: &Member, wire: Wire) -> Self {
-        if differences::are_exchanged(view, partner, wire) { Self::Differences } else { self }
+    pub(crate) fn or_differences(self, view: &View, wire: Wire) -> Self {
+        if differences::are_exchanged(view, wire) { Self::Differences } else { self }
     }
 }
 

@@ -126,9 +126,9 @@ impl AttemptsState {
 /// Describes the setting that differs, if that is the reason for the error.
 fn describe_mismatch(error: &JoinError) -> Option<String> {
     match error {
-        JoinError::Refused(refusal @ (Refusal::Key | Refusal::Label | Refusal::Version | Refusal::Wire)) => {
-            Some(refusal.to_string())
-        }
+        JoinError::Refused(
+            refusal @ (Refusal::Key | Refusal::Label | Refusal::Version | Refusal::TooOld(_) | Refusal::Wire),
+        ) => Some(refusal.to_string()),
         JoinError::Tls(..) => Some(error.to_string()),
         _ => None,
     }

@@ -114,10 +114,6 @@ impl Attempts {
         !lock(&self.state).knowledge.peers.is_empty()
     }
 
-    pub(crate) fn has_ready_peer(&self) -> bool {
-        lock(&self.state).knowledge.has_peer(PeerStatus::WasReady)
-    }
-
     pub(crate) fn awaits_report(&self) -> bool {
         lock(&self.state).knowledge.awaits_report
     }

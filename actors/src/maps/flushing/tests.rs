@@ -12,7 +12,6 @@ const POSITION: u64 = 10;
 fn lagging_holder() -> Holder {
     let mut holder = Holder::new(0);
     holder.presence = Presence::Reachable;
-    holder.has_version_5 = true;
     holder.set_synced(true);
     holder.confirm_up_to(POSITION - 1);
     holder.pushed = POSITION;
@@ -51,15 +50,11 @@ fn suspected_holder_fails_a_flush_without_delaying_it() {
 }
 
 #[test]
-fn unsynced_holder_is_skipped_only_if_it_will_send_a_notice() {
+fn unsynced_holder_is_skipped() {
     let mut holder = lagging_holder();
     holder.set_synced(false);
     assert!(holder.is_settled(POSITION));
     assert_eq!(outcome(&holder), Outcome::Unsynced);
-
-    holder.has_version_5 = false;
-    assert!(!holder.is_settled(POSITION));
-    assert_eq!(outcome(&holder), Outcome::Missing(MissingReason::Timeout));
 }
 
 #[tokio::test(start_paused = true)]

@@ -16,8 +16,8 @@ const MIN_TTL: Duration = Duration::from_millis(1);
 /// The default memory budget of a map, in bytes.
 const DEFAULT_MAX_BYTES: usize = 80 << 20;
 
-/// The size from which a persistent map has a journal, in bytes. After a crash, version 0.1.3 would miss the
-/// journal's changes, so the maps that it could rewrite quickly stay below this size.
+/// The size from which a persistent map has a journal, in bytes. A smaller map is quick to rewrite, so it
+/// needs only one file.
 pub(crate) const DEFAULT_JOURNAL_FROM: usize = 1 << 20;
 
 /// Options for [`Cluster::shared_map_with`](crate::Cluster::shared_map_with), and for sets, cells and

@@ -27,7 +27,7 @@ const READ_PAGE_BYTES: usize = 1 << 20;
 /// limit ensures that every accepted write can still be overwritten by a write with a higher timestamp.
 const MAX_FUTURE: u64 = MAX_CLOCK_SKEW * 24 * 365 * 1000;
 
-/// The timestamp of a default value. Every other write is later, on nodes of any version.
+/// The timestamp of a default value. Every other write is later.
 pub(crate) const DEFAULT_TIME: u64 = 0;
 
 /// The outcome of merging a peer's writes. Each field counts writes.

@@ -43,8 +43,6 @@ impl Dispute {
 
 struct Voter {
     id: NodeId,
-    /// Whether the holder supports [`GetLimits`].
-    can_be_asked: bool,
     /// Whether the holder's copy was synced before this copy.
     is_older: bool,
 }
@@ -86,12 +84,9 @@ pub(super) async fn is_at_fault(map: &MapCore, skew: Option<ClockSkew>, reason: 
 
 /// Asks the synced holders for their limits, and counts their votes.
 async fn vote(map: &MapCore, dispute: Dispute) -> Votes {
-    let mut voters = sample_voters(map);
-    let sample_size = voters.len();
-    voters.retain(|voter| voter.can_be_asked);
-    // A holder that cannot be asked gives no reason to give way, so it votes for this copy, as this node does.
-    let unasked_voters = sample_size - voters.len();
-    let mut votes = Votes { for_this_copy: 1 + unasked_voters, against: 0, is_opponent_older: false };
+    let voters = sample_voters(map);
+    // This node votes for its own copy.
+    let mut votes = Votes { for_this_copy: 1, against: 0, is_opponent_older: false };
 
     let request = GetLimits { name: map.name() };
     let responses = join_all(voters.iter().map(|voter| ask_voter(map, voter, &request, dispute))).await;
@@ -111,11 +106,8 @@ async fn vote(map: &MapCore, dispute: Dispute) -> Votes {
 /// Returns a random sample of the reachable holders.
 fn sample_voters(map: &MapCore) -> Vec<Voter> {
     let holders = map.holders.borrow();
-    let voters = holders.reachable().map(|(id, holder)| Voter {
-        id: id.clone(),
-        can_be_asked: holder.has_version_5,
-        is_older: holder.was_synced_first,
-    });
+    let voters =
+        holders.reachable().map(|(id, holder)| Voter { id: id.clone(), is_older: holder.was_synced_first });
     voters.sample(&mut *lock(&map.node.core.shared_rng), MAX_DIRECT_HOLDERS)
 }
 

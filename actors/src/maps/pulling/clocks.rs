@@ -2,7 +2,7 @@
 //!
 //! A new write overrides the writes that its node has seen, even if their timestamps are from a clock that is
 //! ahead. A node never modifies the timestamps that it receives, because they are part of the map's checksum.
-//! A default value has the earliest possible timestamp, so it loses on nodes of every version.
+//! A default value has the earliest possible timestamp, so it loses to any other write.
 //!
 //! A write to an unknown key is deferred if it is dated more than an hour in the future. A future-dated write
 //! to an existing key is accepted, so that a node whose own clock is behind still receives removals. A pull

@@ -10,8 +10,7 @@
 //! does not cause early evictions.
 //!
 //! Each holder has its own cutoffs, and no holder adopts those of another. Before a pull, the two holders
-//! exchange their cutoffs and budgets, and then compare only the entries that both keep. The exchange
-//! requires wire version 5.
+//! exchange their cutoffs and budgets, and then compare only the entries that both keep.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -61,8 +60,7 @@ impl Eviction {
     /// Asks a peer for the checksum of the writes from `since` onwards that both copies keep. Returns `None` if
     /// one of the copies does not evict.
     pub(super) async fn compare(&self, from: &NodeId, since: u64) -> Result<Option<Compared>, PullError> {
-        let can_ask = self.map.holder(from).is_some_and(|holder| holder.has_version_5);
-        if self.map.local.options.eviction.is_none() || !can_ask {
+        if self.map.local.options.eviction.is_none() {
             return Ok(None);
         }
 
@@ -100,12 +98,10 @@ impl Eviction {
         self.map.local.schedule();
     }
 
-    /// Returns whether this copy is too small for the protected entries of a synced peer. `peer` is `None` if the peer
-    /// has not reported its capacity.
-    pub(super) fn is_too_small(&self, peer: Option<Capacity>) -> bool {
-        let local = self.capacity();
-        let (evicted, kept) = self.map.local.peek(|map| (map.evicted().protected, map.len() as u64));
-        has_evicted_too_much(local, peer, evicted, kept)
+    /// Returns whether this copy is too small for the protected entries of a synced peer.
+    pub(super) fn is_too_small(&self, peer: Capacity) -> bool {
+        let evicted = self.map.local.peek(|map| map.evicted().protected);
+        has_evicted_too_much(self.capacity(), peer, evicted)
     }
 
     /// Returns whether the holder has a synced copy with a larger budget than this copy.
@@ -200,16 +196,9 @@ impl Eviction {
     }
 }
 
-fn has_evicted_too_much(local: Capacity, peer: Option<Capacity>, evicted: u64, kept: u64) -> bool {
-    match peer {
-        Some(peer) => {
-            let keeps_less = local.cutoffs.protected > peer.cutoffs.protected;
-            local.budget < peer.budget && keeps_less && evicted > 0
-        }
-        // Version 0.1.3 does not report its budget. Its entries need a little less memory, so some evictions are
-        // expected even with the same budget.
-        None => evicted > kept / 2,
-    }
+fn has_evicted_too_much(local: Capacity, peer: Capacity, evicted: u64) -> bool {
+    let keeps_less = local.cutoffs.protected > peer.cutoffs.protected;
+    local.budget < peer.budget && keeps_less && evicted > 0
 }
 
 impl Holder {
@@ -231,16 +220,10 @@ mod tests {
 
     #[test]
     fn copy_is_too_small_if_its_lower_budget_has_evicted_entries_that_the_peer_keeps() {
-        let peer = Some(capacity(100, 10));
-        assert!(has_evicted_too_much(capacity(99, 11), peer, 1, 50));
-        assert!(!has_evicted_too_much(capacity(100, 11), peer, 1, 50));
-        assert!(!has_evicted_too_much(capacity(99, 10), peer, 1, 50));
-        assert!(!has_evicted_too_much(capacity(99, 11), peer, 0, 50));
-    }
-
-    #[test]
-    fn copy_may_evict_a_third_of_the_entries_of_a_peer_with_an_unknown_budget() {
-        assert!(!has_evicted_too_much(capacity(100, 10), None, 25, 50));
-        assert!(has_evicted_too_much(capacity(100, 10), None, 26, 50));
+        let peer = capacity(100, 10);
+        assert!(has_evicted_too_much(capacity(99, 11), peer, 1));
+        assert!(!has_evicted_too_much(capacity(100, 11), peer, 1));
+        assert!(!has_evicted_too_much(capacity(99, 10), peer, 1));
+        assert!(!has_evicted_too_much(capacity(99, 11), peer, 0));
     }
 }

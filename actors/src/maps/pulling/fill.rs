@@ -203,13 +203,13 @@ impl Fill {
     }
 
     fn has_pending_sync_notices(&self) -> bool {
-        self.map.holders.borrow().reachable().any(|(_, holder)| holder.is_sync_notice_due())
+        self.map.holders.borrow().reachable().any(|(_, holder)| holder.needs_sync_notice)
     }
 }
 
 /// Returns whether it is worth waiting for a holder whose expiry cutoff is unknown.
 fn may_still_report_cutoff(holder: &Holder) -> bool {
-    if holder.is_legacy || holder.has_other_types || !holder.is_required() {
+    if holder.has_other_types || !holder.is_required() {
         return false;
     }
     holder.pulls_fail_since.is_none_or(|since| now() < since + CUTOFF_TIMEOUT)

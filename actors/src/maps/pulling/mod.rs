@@ -46,8 +46,6 @@ use self::transfer::Transfer;
 use super::history::History;
 use super::holders::Holders;
 use super::job::Turn;
-use super::legacy::{Pull, Pulled};
-use super::local_map::writes::DEFAULT_TIME;
 use super::map_core::MapCore;
 use super::wire::{Capacity, Fetch, FetchKept, Fetched, Greet, Greeting, Profile};
 use crate::metrics::DropReason;
@@ -74,9 +72,6 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 const FAILURE_WARNING_DELAY: Duration = Duration::from_secs(20);
 
 const MAX_PULL_BACKOFF: Duration = Duration::from_secs(30);
-
-/// A key that sorts after practically all other keys.
-const END_OF_KEY_RANGE: [u8; 16] = [u8::MAX; 16];
 
 /// Fetches the writes that this node's copy of one map lacks.
 pub(super) struct Puller {
@@ -143,7 +138,7 @@ impl Puller {
 
         for (id, holder) in holders.members_mut() {
             // The greeting at the start of a pull notifies the holder that this copy is complete.
-            let is_notice_due = holder.is_sync_notice_due() && self.fill.is_complete();
+            let is_notice_due = holder.needs_sync_notice && self.fill.is_complete();
             let needs_pull = holder.is_pull_due || holder.pulls_fail_since.is_some() || is_notice_due;
             if !needs_pull {
                 continue;
@@ -194,15 +189,12 @@ impl Puller {
     /// Fetches from member `from` every write that this node's copy lacks, and merges those writes. Then records the
     /// result for that holder, or forgets the member if it does not have the map open.
     pub(super) async fn pull(&self, from: &NodeId) -> Result<(), PullError> {
-        let node = &self.map.node;
-        let member = node.core.live_member(from);
-        let is_legacy = member.is_some_and(|member| !node.shared.both_have_version_4(&member));
         // This is `None` for an unknown holder, and `Some(None)` until the holder has identified its copy. It changes
         // when the peer becomes a known holder, and when it reports a new copy.
         let known_copy = || self.map.holder(from).map(|holder| holder.copy_id());
         let known_copy_before = known_copy();
 
-        let result = if is_legacy { self.pull_legacy(from).await } else { self.greet_and_fetch(from).await };
+        let result = self.greet_and_fetch(from).await;
 
         match &result {
             Ok(()) => {
@@ -211,8 +203,6 @@ impl Puller {
                     holder.pull_job.reset_backoff();
                 }
             }
-            // Version 0.1.2 never closes a map, but gives this response during its initial sync.
-            Err(PullError::NotOpen) if is_legacy => {}
             // The member has opened the map and introduced itself after it sent this response.
             Err(PullError::NotOpen) if known_copy() != known_copy_before => {}
             Err(PullError::NotOpen) => self.map.forget_holder(from),
@@ -344,12 +334,12 @@ impl Puller {
         let was_outdated = self.reconcile(from, peer, history, &common, trusts_timestamps).await?;
 
         // An evicting copy makes room by itself, so only its evictions show whether the peer's entries have fitted.
-        if peer.is_synced && self.map.local.options.eviction.is_some() {
-            if let Some(capacity) = common.peer_capacity {
-                self.eviction.record_finished_pull(from, capacity.cutoffs);
-            }
+        if peer.is_synced
+            && let Some(capacity) = common.peer_capacity
+        {
+            self.eviction.record_finished_pull(from, capacity.cutoffs);
             // A rollout with too small a budget must stop, instead of losing the entries with the last old replica.
-            if self.eviction.is_too_small(common.peer_capacity) && !self.fill.is_complete() {
+            if self.eviction.is_too_small(capacity) && !self.fill.is_complete() {
                 return Err(PullError::Refused(MissingReason::Full));
             }
         }
@@ -457,73 +447,6 @@ impl Puller {
             self.map.node.messaging.ask(from, &request, PAGE_TIMEOUT).await?
         };
         response.ok_or(PullError::Interrupted)
-    }
-
-    /// Pulls from a peer that runs version 0.1.2.
-    async fn pull_legacy(&self, from: &NodeId) -> Result<(), PullError> {
-        // Version 0.1.2 has no greeting. Requesting the end of the key range is a cheap way to learn whether
-        // the member is a holder.
-        let is_known_holder = self.map.holder(from).is_some();
-        if !is_known_holder {
-            let smallest_digest = self.map.local.peek(|map| map.digest(1));
-            self.fetch_legacy_page(from, smallest_digest, Some(END_OF_KEY_RANGE.to_vec())).await?;
-        }
-
-        let _permits = self.acquire_permits().await;
-        let (history, since) =
-            self.map.local.update(|contents, _| (contents.history, contents.map.expired_before()));
-        let is_filling = !self.fill.is_complete();
-        // Version 0.1.2 accepts any timestamp, so deferring writes during the initial sync would lose them in
-        // an upgrade.
-        let transfer = Transfer {
-            since,
-            cutoffs: Cutoffs::default(),
-            trusts_timestamps: is_filling,
-            lists_keys: history.gap.is_some(),
-        };
-        let fetch_page = async |digest, after| self.fetch_legacy_page(from, digest, after).await;
-        let peer_keys = self.transfer(from, &transfer, fetch_page).await?;
-
-        // The peer has no history. Only an old write proves that its copy did not start empty while this copy was
-        // offline. Default values prove nothing, because they always have the earliest timestamp.
-        let mut outdated_before = None;
-        if let Some(gap) = history.gap {
-            let old_times = DEFAULT_TIME + 1..gap.provisional_before;
-            if peer_keys.values().any(|time| old_times.contains(time)) {
-                outdated_before = Some(gap.replicated_before());
-            }
-        }
-        self.drop_provisional(from, outdated_before, peer_keys).await;
-
-        let assumed_peer_history = History { gap: None, ..history };
-        self.merge_history(assumed_peer_history, outdated_before.is_some());
-        if is_filling {
-            self.fill.record(since);
-        }
-        Ok(())
-    }
-
-    async fn fetch_legacy_page(
-        &self,
-        from: &NodeId,
-        digest: Digest,
-        after: Option<Vec<u8>>,
-    ) -> Result<Fetched, PullError> {
-        let request = Pull { name: self.map.name(), types: self.map.local.types.to_bytes(), digest, after };
-        let (fingerprint, result) = match self.map.node.messaging.ask(from, &request, PAGE_TIMEOUT).await? {
-            Pulled::Page(fingerprint, page) => (fingerprint, Ok(Fetched { page, oversized: 0 })),
-            Pulled::OtherTypes(fingerprint, why) => {
-                (fingerprint, Err(PullError::OtherTypes { why, is_open: true }))
-            }
-            Pulled::Unknown => return Err(PullError::NotOpen),
-        };
-
-        let is_compatible = result.is_ok();
-        self.map.holders.borrow_mut().remember_types(fingerprint, is_compatible);
-        if let Some(mut holder) = self.map.track_holder(from) {
-            holder.has_other_types = !is_compatible;
-        }
-        result
     }
 
     /// Acquires the semaphore permits that are needed to fetch entries from a peer. During the initial sync,

@@ -155,7 +155,7 @@ impl Puller {
     }
 
     fn max_transfer_size(&self) -> usize {
-        // A node of version 0.1.2 also sends its expired writes, and may hold twice `max_shared_state`.
+        // A copy with a small budget must be able to read through a much larger copy, to find the writes that it keeps.
         let max_map_size = self.map.local.limit(Writer::Peer).max(self.map.node.core.config.max_shared_state);
         max_map_size.saturating_mul(MAX_TRANSFER_FACTOR).saturating_add(TRANSFER_ALLOWANCE)
     }

@@ -1,6 +1,5 @@
 //! Broadcasts this node's writes to a shared map, instead of sending them to each holder. Broadcasts are used if
-//! the map has many holders. They are also used if any member runs version 0.1.2, because that version does not
-//! announce which maps it has open.
+//! the map has many holders.
 //!
 //! The first write is sent immediately, and subsequent writes are batched. The batching delay is one
 //! millisecond for each member of the cluster, and at least 10 ms. For a large batch, the delay is
@@ -19,7 +18,7 @@ use memberlist_protocol::sync::lww_map::Write;
 
 use super::Pusher;
 use crate::maps::job::Turn;
-use crate::maps::legacy::{Changes, MapChanges};
+use crate::maps::wire::{Changes, MapChanges};
 use crate::messaging::context::MessagingContext;
 use crate::messaging::own_broadcasts::{Broadcast, BroadcastSent};
 use crate::metrics::DropReason;
@@ -62,9 +61,7 @@ impl Broadcasts {
             return;
         }
 
-        // A member without wire version 4 runs version 0.1.2.
-        let needs_broadcasts = map.holders.borrow().are_many() || !map.node.shared.all_have_version_4();
-        if needs_broadcasts {
+        if map.holders.borrow().are_many() {
             self.queued_maps.insert(map.local.map_id, Rc::downgrade(pusher));
         } else {
             pusher.broadcast_position.set(log_end);

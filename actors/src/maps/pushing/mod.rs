@@ -2,7 +2,7 @@
 //! holder does not delay other holders.
 //!
 //! A holder gets a gap if it has refused writes, or if writes have left the log before they were sent. A [`Confirm`]
-//! request then asks the holder to fetch what it lacks. So does a [`HandOver`] request for a legacy holder.
+//! request then asks the holder to fetch what it lacks.
 //!
 //! Writes are sent directly if the map has at most 32 other holders. While a flush is waiting, up to 64
 //! batches of writes are in flight to a slow holder, at least 10 ms apart. Members that have not opened the
@@ -22,7 +22,6 @@ use tokio::time::sleep_until;
 
 use super::holders::{Holder, STALL_TIMEOUT};
 use super::job::Turn;
-use super::legacy::HandOver;
 use super::map_core::{MAX_PAGE_BYTES, MapCore};
 use super::wire::{Confirm, Push, Receipt};
 use crate::public_types::{AskError, Cause, MissingReason, NotSent, SendError, peer_message};
@@ -152,8 +151,7 @@ impl Pusher {
 
         let mut last_batch = None;
         for (id, holder) in holders.members_mut() {
-            let gets_broadcasts = has_many_holders || holder.is_legacy;
-            if gets_broadcasts && !self.needs_more_than_broadcasts(holder) {
+            if has_many_holders && !self.needs_more_than_broadcasts(holder) {
                 // Broadcasts deliver the writes, so an earlier failure does not indicate a lasting
                 // difference.
                 holder.lacks_writes_since = None;
@@ -352,12 +350,13 @@ impl Pusher {
     pub(super) async fn confirm(&self, id: &NodeId) -> Receipt {
         let log_end = self.map.log_end();
         let sent_at = now();
-        let (is_legacy, copy_id) = match self.map.holder(id) {
-            Some(holder) => (holder.is_legacy, holder.copy_id()),
-            None => return Receipt::NotOpen,
+        let Some(copy_id) = self.map.holder(id).map(|holder| holder.copy_id()) else {
+            return Receipt::NotOpen;
         };
 
-        let receipt = if is_legacy { self.send_hand_over(id).await } else { self.send_confirm(id).await };
+        let request = Confirm { name: self.map.name(), from: self.map.local_instance() };
+        let response = self.map.node.messaging.ask(id, &request, CONFIRM_TIMEOUT).await;
+        let receipt = response.unwrap_or(Receipt::Refused(MissingReason::Timeout));
 
         let Some(mut holder) = self.map.holder(id) else { return receipt };
         if holder.has_replaced_copy(copy_id) {
@@ -379,21 +378,6 @@ impl Pusher {
         }
         self.map.local.schedule();
         receipt
-    }
-
-    async fn send_confirm(&self, id: &NodeId) -> Receipt {
-        let request = Confirm { name: self.map.name(), from: self.map.local_instance() };
-        let response = self.map.node.messaging.ask(id, &request, CONFIRM_TIMEOUT).await;
-        response.unwrap_or(Receipt::Refused(MissingReason::Timeout))
-    }
-
-    async fn send_hand_over(&self, id: &NodeId) -> Receipt {
-        let checksum = self.map.local.peek(|map| map.checksum());
-        let request = HandOver(vec![(self.map.name(), checksum)]);
-        match self.map.node.messaging.ask(id, &request, CONFIRM_TIMEOUT).await {
-            Ok(taken_maps) if !taken_maps.is_empty() => Receipt::Merged,
-            Ok(_) | Err(_) => Receipt::Refused(MissingReason::Timeout),
-        }
     }
 
     fn log_refusal(&self, id: &NodeId, reason: MissingReason) {

@@ -92,9 +92,6 @@ fn holder_gets_pushes_only_if_it_can_read_them_and_the_log_has_its_next_write() 
     assert!(holder.can_get_pushes(5));
     assert!(!holder.can_get_pushes(6));
 
-    holder.is_legacy = true;
-    assert!(!holder.can_get_pushes(5));
-    holder.is_legacy = false;
     holder.has_other_types = true;
     assert!(!holder.can_get_pushes(5));
 }

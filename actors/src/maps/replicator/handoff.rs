@@ -23,10 +23,6 @@ const MAX_HANDOFF_CANDIDATES: usize = 3;
 /// The delay before a handoff request is retried after it has timed out.
 const HANDOFF_RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
-/// How often a leaving node asks all members whether they can take over a map. Polling is needed because
-/// members that run version 0.1.2 do not announce which maps they have open.
-const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
-
 /// How long a handoff waits for the remaining holders to acknowledge this node's last writes. The wait
 /// begins once one holder has taken over the map.
 const LAST_WRITES_TIMEOUT: Duration = Duration::from_secs(1);
@@ -172,8 +168,7 @@ impl Replication {
     async fn find_successor(&self, reason: HandoffReason) -> bool {
         let mut requests = FuturesUnordered::new();
         let mut asked = AskedHolders::default();
-        // When to ask all members whether they have opened the map, or `None` if they need not be asked.
-        let mut next_search = if reason == HandoffReason::Leave { Some(now()) } else { None };
+        let mut has_asked_all_members = false;
         loop {
             // Ask further holders. A holder whose backoff has ended becomes a candidate again.
             asked.retry_at.retain(|_, time| *time > now());
@@ -188,8 +183,10 @@ impl Replication {
                 if reason == HandoffReason::Close || !self.has_member_except(&asked.declined) {
                     return false;
                 }
-                if next_search.is_some_and(|time| time <= now()) {
-                    next_search = self.search_for_new_holders();
+                // A member's greeting can be lost, so ask all members whether they have opened the map.
+                if !has_asked_all_members {
+                    self.search.ask_all_members();
+                    has_asked_all_members = true;
                 }
                 // If the map contains only tombstones, do not wait for another member to open it.
                 if !self.search.has_unasked_members() && self.core.local.peek(|map| map.is_empty()) {
@@ -197,10 +194,9 @@ impl Replication {
                 }
             }
 
-            // Wait for a response, for a turn that may have found a new holder, or for the next retry or search.
-            let future_search = next_search.filter(|time| *time > now());
-            let next_timer = asked.retry_at.values().copied().chain(future_search).min();
-            let wake_at = next_timer.unwrap_or_else(|| after(Duration::MAX));
+            // Wait for a response, for a turn that may have found a new holder, or for the next retry.
+            let next_retry = asked.retry_at.values().copied().min();
+            let wake_at = next_retry.unwrap_or_else(|| after(Duration::MAX));
             tokio::select! {
                 biased;
                 Some((receipt, id)) = requests.next() => {
@@ -223,13 +219,6 @@ impl Replication {
     fn has_member_except(&self, excluded: &SortedSet<NodeId>) -> bool {
         let view = self.core.node.core.view();
         view.alive().any(|member| member.id != view.local().id && !excluded.contains(&member.id))
-    }
-
-    /// Asks all members whether they have opened the map, because their greetings can be lost. Returns the time
-    /// of the next search, if one is needed for members that run version 0.1.2 and send no greetings.
-    fn search_for_new_holders(&self) -> Option<Instant> {
-        self.search.ask_all_members();
-        if self.core.node.shared.all_have_version_4() { None } else { Some(after(SEARCH_INTERVAL)) }
     }
 }
 

@@ -83,10 +83,9 @@ impl Replication {
             return Vec::new();
         }
 
-        // A legacy holder runs version 0.1.2, which has no TTLs.
         let mut names: Vec<_> = holders
             .members()
-            .filter(|(_, holder)| holder.is_legacy || holder.has_ttl == Some(false))
+            .filter(|(_, holder)| holder.has_ttl == Some(false))
             .map(|(id, _)| id.shared_name().clone())
             .collect();
         if !has_local_ttl {

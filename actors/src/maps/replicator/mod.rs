@@ -280,7 +280,7 @@ impl Handler<MemberEvent> for Replicator {
                 MemberEvent::Joined { member, .. } => {
                     let is_this_node = member.id == self.node.core.view.borrow().local().id;
                     if !is_this_node {
-                        map.search.ask_joined_member(&member.id);
+                        map.search.ask_member(&member.id);
                     }
                 }
                 MemberEvent::Left { member, .. } | MemberEvent::Dead { member, .. } => {

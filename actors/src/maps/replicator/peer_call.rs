@@ -7,8 +7,9 @@ use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::sync::lww_map::eviction::Cutoffs;
 
 use super::Replicator;
-use crate::maps::legacy::{Changes, HandOver, Pull};
-use crate::maps::wire::{Announce, Compare, Confirm, Fetch, FetchKept, GetLimits, Greet, LookUp, Push};
+use crate::maps::wire::{
+    Announce, Changes, Compare, Confirm, Fetch, FetchKept, GetLimits, Greet, LookUp, Push,
+};
 use crate::messaging::responses::{Handled, HandlerResult};
 use crate::public_types::peer_message::PeerMessage;
 
@@ -26,9 +27,6 @@ pub(crate) enum PeerCall {
     LookUp(LookUp),
     Announce(NodeId, Announce),
     Changes(NodeId, Changes),
-    /// The sender is `None` if its address cannot be verified.
-    Pull(Option<NodeId>, Pull),
-    HandOver(NodeId, HandOver),
 }
 
 impl Handled for PeerCall {
@@ -97,10 +95,6 @@ impl Handler<PeerCall> for Replicator {
             PeerCall::Changes(from, changes) => {
                 self.on_changes(&from, changes);
                 Response::ready::<Changes>((), max_size)
-            }
-            PeerCall::Pull(from, request) => Response::pending::<Pull>(self.on_pull(from, request), max_size),
-            PeerCall::HandOver(from, request) => {
-                Response::pending::<HandOver>(self.on_hand_over(from, &request), max_size)
             }
         }
     }

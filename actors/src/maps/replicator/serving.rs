@@ -1,10 +1,8 @@
-//! The Replicator actor's handlers for messages from peers. [`wire`](crate::maps::wire) describes the messages, and
-//! [`legacy`](crate::maps::legacy) those of version 0.1.2.
+//! The Replicator actor's handlers for messages from peers. [`wire`](crate::maps::wire) describes the messages.
 
 use std::rc::Rc;
 
 use actix::{Context, Handler, MessageResult, ResponseActFuture, fut};
-use memberlist_protocol::internal::sort_by_key;
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::sync::lww_map::Write;
 use memberlist_protocol::sync::lww_map::eviction::Cutoffs;
@@ -13,11 +11,10 @@ use memberlist_protocol::wire::native;
 use super::Replicator;
 use super::replication::Replication;
 use crate::maps::holders::STALL_TIMEOUT;
-use crate::maps::legacy::{Changes, HandOver, Pull, Pulled};
 use crate::maps::pulling::PullError;
 use crate::maps::wire::{
-    Announce, Checksums, Compare, Compared, Confirm, Fetch, Fetched, GetLimits, Greet, Greeting, Instance,
-    Limits, LookUp, Push, Receipt,
+    Announce, Changes, Checksums, Compare, Compared, Confirm, Fetch, Fetched, GetLimits, Greet, Greeting,
+    Instance, Limits, LookUp, Push, Receipt,
 };
 use crate::metrics::DropReason;
 use crate::public_types::{Export, Merge, MissingReason, SharedState};
@@ -76,6 +73,8 @@ impl Replicator {
         }
     }
 
+    /// Responds with a page of entries. Each page takes milliseconds to build, and many requests may be pending. Pages
+    /// are therefore built one at a time, and the node's other actors can run between pages.
     pub(super) fn on_fetch(
         &self,
         request: Fetch,
@@ -83,7 +82,13 @@ impl Replicator {
     ) -> ResponseActFuture<Self, Option<Fetched>> {
         // The request refers to the copy that the peer has greeted, not to a copy that was opened since.
         let map = self.find(&request.name).filter(|map| map.core.local.map_id == request.opening);
-        self.respond_with_page(map, move |map| map?.build_page(&request, cutoffs))
+        let page_lock = self.page_lock.clone();
+        Box::pin(fut::wrap_future(async move {
+            let _guard = page_lock.lock().await;
+            tokio::task::yield_now().await;
+            let open_map = map.filter(|map| !map.core.local.is_closed())?;
+            open_map.build_page(&request, cutoffs)
+        }))
     }
 
     /// Merges a peer's writes. Also returns the map if the receipt must wait until the writes are saved.
@@ -131,63 +136,6 @@ impl Replicator {
                 map.core.merge_pushed(from, changes.writes);
             }
         }
-    }
-
-    pub(super) fn on_pull(&self, from: Option<NodeId>, request: Pull) -> ResponseActFuture<Self, Pulled> {
-        // Version 0.1.2 pulls only from the first holder that responds. So a copy must not serve pages while
-        // it is still being filled.
-        let map = self.find(&request.name).filter(|map| map.core.local.is_open());
-        self.respond_with_page(map, move |map| match map {
-            Some(map) => map.build_legacy_page(from.as_ref(), &request),
-            None => Pulled::Unknown,
-        })
-    }
-
-    /// Fetches the maps of a leaving peer of version 0.1.2. Responds with the names of those that this node now has.
-    pub(super) fn on_hand_over(
-        &self,
-        from: NodeId,
-        HandOver(checksums): &HandOver,
-    ) -> ResponseActFuture<Self, Vec<String>> {
-        let mut maps = Vec::new();
-        for (name, checksum) in checksums {
-            if let Some(map) = self.find(name) {
-                maps.push((map, *checksum));
-            }
-        }
-        // A request that repeats a name must not cause several pulls.
-        sort_by_key(&mut maps, |(map, _)| map.core.local.map_id);
-        maps.dedup_by_key(|(map, _)| map.core.local.map_id);
-
-        Box::pin(fut::wrap_future(async move {
-            let mut taken_maps = Vec::new();
-            for (map, peer_checksum) in maps {
-                let is_equal = map.checksum() == peer_checksum;
-                let receipt = if is_equal { Receipt::Merged } else { map.take_over(&from).await };
-                if receipt == Receipt::Merged {
-                    taken_maps.push(map);
-                }
-            }
-            // If this node is also leaving, it may already have handed off its own copy.
-            taken_maps.iter().filter(|map| !map.core.local.is_ending()).map(|map| map.core.name()).collect()
-        }))
-    }
-
-    /// Builds the response to a peer's request for a page of map entries. Each page takes milliseconds to
-    /// build, and many requests may be pending. Pages are therefore built one at a time, and the node's other
-    /// actors can run between pages.
-    fn respond_with_page<T>(
-        &self,
-        map: Option<Rc<Replication>>,
-        build_response: impl FnOnce(Option<&Replication>) -> T + 'static,
-    ) -> ResponseActFuture<Self, T> {
-        let page_lock = self.page_lock.clone();
-        Box::pin(fut::wrap_future(async move {
-            let _guard = page_lock.lock().await;
-            tokio::task::yield_now().await;
-            let open_map = map.as_deref().filter(|map| !map.core.local.is_closed());
-            build_response(open_map)
-        }))
     }
 }
 
@@ -277,25 +225,6 @@ impl Replication {
         Some(Fetched { page, oversized })
     }
 
-    /// Returns the page that a peer of version 0.1.2 has requested.
-    fn build_legacy_page(&self, from: Option<&NodeId>, request: &Pull) -> Pulled {
-        if let Some(why) = self.core.local.type_mismatch(&request.types) {
-            return Pulled::OtherTypes(self.core.local.fingerprint, why);
-        }
-        if let Some(from) = from {
-            self.core.track_holder(from);
-        }
-
-        let max_bytes = self.core.max_page_size(usize::MAX);
-        let after = request.after.as_deref();
-        let page = self.core.local.update(|contents, _| {
-            // Leave out the unverified entries from an old file, which version 0.1.2 would treat as confirmed.
-            let since = contents.history.gap.map_or(0, |gap| gap.provisional_before);
-            contents.page_within(since, Cutoffs::default(), &request.digest, after, max_bytes)
-        });
-        Pulled::Page(self.core.local.fingerprint, page)
-    }
-
     fn confirms_when_saved(&self) -> bool {
         self.core.local.options.confirms_when_saved && self.saver.has_file()
     }
@@ -343,7 +272,7 @@ impl Replication {
         }
     }
 
-    /// Fetches all missing writes from a peer. Called when that peer sends `Confirm` or `HandOver`.
+    /// Fetches all missing writes from a peer. Called when that peer sends `Confirm`.
     async fn take_over(&self, from: &NodeId) -> Receipt {
         let Some(result) = self.core.unless_closed(self.puller.pull(from)).await else {
             return Receipt::NotOpen;

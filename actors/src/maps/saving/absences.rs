@@ -69,15 +69,14 @@ impl Absences {
 
     fn record_present_holders(&mut self, holders: &Holders, log_end: u64, now: u64) {
         for (id, holder) in holders.reachable() {
-            // `is_required` excludes a holder with wire version 5 that has reported its copy as unsynced.
+            // `is_required` excludes a holder that has reported its copy as unsynced.
             let is_healthy = !holder.is_suspect && holder.failure.is_none() && holder.is_required();
             if !is_healthy {
                 continue;
             }
 
             // Broadcasts are not confirmed, so they are assumed to arrive.
-            let gets_broadcasts = holder.is_legacy || holders.are_many();
-            let has_all_writes = holder.confirmed >= log_end || gets_broadcasts;
+            let has_all_writes = holder.confirmed >= log_end || holders.are_many();
             if has_all_writes {
                 self.alone_since = None;
             }

@@ -41,8 +41,8 @@ impl Saver {
         writes
     }
 
-    /// Starts a compaction, and waits for it until `deadline`. This moves the journal's changes into the base, where a
-    /// release without journals finds them too.
+    /// Starts a compaction, and waits for it until `deadline`. This moves the journal's changes into the base, so that
+    /// a clean shutdown leaves the whole map in one file.
     pub(crate) async fn wait_until_compacted(&self, deadline: Instant) {
         let Some(file) = self.file.get().filter(|file| file.may_have_journal()) else { return };
         file.is_compaction_due.set(true);

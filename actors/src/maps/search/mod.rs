@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use memberlist_protocol::internal::{SortedMap, SortedSet, lock};
+use memberlist_protocol::internal::{SortedSet, lock};
 use memberlist_protocol::membership::{MemberState, NodeId};
 use rand::seq::SliceRandom;
 use tokio::time::{sleep, timeout, timeout_at};
@@ -80,10 +80,6 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
 /// unsynced.
 const MAX_OPENING_SEARCHES: u32 = 2;
 
-/// How long this node polls a newly joined member that runs version 0.1.2. Each poll asks whether the member
-/// has the map open. Polling is needed because that version does not notify peers when it opens a map.
-const LEGACY_STARTUP_TIME: Duration = Duration::from_secs(30);
-
 const MAX_SEARCH_BACKOFF: Duration = Duration::from_secs(10);
 
 /// Replaces `MAX_SEARCH_BACKOFF` while the node has no peers. A search then sends nothing, and only checks whether the
@@ -99,9 +95,8 @@ pub(super) struct Search {
     finished_searches: Cell<u32>,
     /// The time at which this node, while opening the map, began to wait for entries from peers.
     waiting_since: Cell<Option<Instant>>,
-    /// The members that have not yet reported whether they have the map open. A member that runs version
-    /// 0.1.2 is queried repeatedly until the `Instant` in its entry.
-    unasked: RefCell<SortedMap<NodeId, Instant>>,
+    /// The members that have not yet reported whether they have the map open.
+    unasked: RefCell<SortedSet<NodeId>>,
     /// Greets the `unasked` members, once this node's copy is synced.
     greeting_job: RefCell<Job>,
 }
@@ -171,16 +166,10 @@ impl Search {
         self.map.local.common.is_shutting_down.load(SeqCst)
     }
 
-    /// Plans to greet a member that has joined or returned. The member may have opened the map on the other side of
-    /// a partition.
-    pub(super) fn ask_joined_member(&self, id: &NodeId) {
-        self.ask_member(id, after(LEGACY_STARTUP_TIME));
-    }
-
-    /// Plans to greet a member. If the member runs version 0.1.2 and does not have the map open, it is asked again
-    /// until `poll_legacy_until`.
-    fn ask_member(&self, id: &NodeId, poll_legacy_until: Instant) {
-        self.unasked.borrow_mut().insert(id.clone(), poll_legacy_until);
+    /// Plans to greet a member. A member that has joined or returned may have opened the map on the other side of a
+    /// partition.
+    pub(super) fn ask_member(&self, id: &NodeId) {
+        self.unasked.borrow_mut().insert(id.clone());
         self.puller.fill.search_job.borrow_mut().reset_backoff();
         self.greeting_job.borrow_mut().reset_backoff();
     }
@@ -198,7 +187,7 @@ impl Search {
         for id in self.other_members() {
             let is_known_holder = self.map.holder(&id).is_some();
             if !is_known_holder {
-                self.ask_member(&id, now());
+                self.ask_member(&id);
             }
         }
         self.map.local.schedule();
@@ -362,7 +351,7 @@ impl Search {
                 let Some(id) = self.next_candidate(&mut candidates, has_all_entries) else { break };
                 let is_new = candidates.asked.insert(id.clone());
                 if is_new {
-                    self.unasked.borrow_mut().insert(id.clone(), now());
+                    self.unasked.borrow_mut().insert(id.clone());
                     greetings.push(async move { (self.greet(&id).await, id) });
                 }
             }
@@ -431,8 +420,7 @@ impl Search {
     /// peer of this node. Without it, a flush on that peer would not wait for this node.
     async fn introduce_if_unanswered(&self, id: &NodeId) -> Infallible {
         sleep(self.map.node.core.config.probe_timeout / 2).await;
-        let is_unanswered =
-            self.map.holder(id).is_some_and(|holder| !holder.is_legacy && holder.copy_id().is_none());
+        let is_unanswered = self.map.holder(id).is_some_and(|holder| holder.copy_id().is_none());
         if is_unanswered && let Some(member) = self.map.node.core.live_member(id) {
             push_pull_with(&self.map.node.shared, &member).await;
         }
@@ -471,26 +459,15 @@ impl Search {
             result = self.puller.pull(id) => result,
             never = self.introduce_if_unanswered(id) => match never {},
         };
-        if !self.should_ask_again(id, &result) {
+        let is_unanswered = matches!(result, Err(PullError::Ask(_)));
+        if !is_unanswered || self.map.node.core.live_member(id).is_none() {
             self.stop_asking(id);
         }
         result
     }
 
-    fn should_ask_again(&self, id: &NodeId, result: &Result<(), PullError>) -> bool {
-        let Some(member) = self.map.node.core.live_member(id) else { return false };
-        match result {
-            Err(PullError::Ask(_)) => true,
-            // A member that runs version 0.1.2 may still open the map without notice.
-            Err(PullError::NotOpen) if !self.map.node.shared.both_have_version_4(&member) => {
-                self.unasked.borrow().get(id).is_some_and(|poll_until| now() < *poll_until)
-            }
-            _ => false,
-        }
-    }
-
     async fn greet_unasked(&self) {
-        let mut members: Vec<_> = self.unasked.borrow().keys().cloned().collect();
+        let mut members: Vec<_> = self.unasked.borrow().iter().cloned().collect();
         members.shuffle(&mut *lock(&self.map.node.core.shared_rng));
 
         let greetings = futures_util::stream::iter(members).map(async |id| {

@@ -72,7 +72,7 @@ impl Search {
     fn possible_holders(&self) -> Vec<NodeId> {
         let holders = self.map.holders.borrow();
         let unasked = self.unasked.borrow();
-        let unasked = unasked.keys().filter(|id| !holders.all.contains_key(id));
+        let unasked = unasked.iter().filter(|id| !holders.all.contains_key(id));
         let candidates = holders.all.keys().chain(unasked);
         candidates.filter(|id| self.map.node.core.live_member(id).is_some()).cloned().collect()
     }

@@ -26,12 +26,11 @@ use crate::runtime::now;
 const REQUESTED_SEQ: u32 = 0;
 
 impl BroadcastQueue {
-    /// Returns whether a broadcast can be relayed. All members must support relaying, and the broadcast must
+    /// Returns whether a broadcast can be relayed. Relays must be enabled, and the broadcast must
     /// fit into one packet.
     pub(super) fn can_relay(&self, broadcast: &UserBroadcast) -> bool {
         let node = &self.node;
-        let is_supported = node.relays.borrow_mut().are_on(&node.core.view(), &node.core.config);
-        if !is_supported {
+        if !node.relays.borrow_mut().are_on(&node.core.view(), &node.core.config) {
             return false;
         }
 
@@ -124,8 +123,8 @@ impl BroadcastQueue {
 
     /// Stores a received broadcast and announces its ID to peers.
     ///
-    /// If `is_relayed` is false, the broadcast is also queued for gossip. A broadcast is not relayed if any
-    /// member lacks relay support, or if this node has reached its relay rate limit.
+    /// If `is_relayed` is false, the broadcast is also queued for gossip. A broadcast is not relayed if relays
+    /// are disabled, or if this node has reached its relay rate limit.
     fn store_and_announce(&self, broadcast: UserBroadcast, is_relayed: bool) {
         let id = BroadcastId::of(&broadcast);
         if is_relayed {
@@ -139,18 +138,12 @@ impl BroadcastQueue {
         self.announce(id);
     }
 
-    /// Announces a broadcast by piggybacking its ID on outgoing packets. Does so only if all members support
-    /// announcements.
+    /// Announces a broadcast by piggybacking its ID on outgoing packets. Does nothing if relays are disabled.
     fn announce(&self, id: BroadcastId) {
         let node = &self.node;
         let view = node.core.view();
-        let is_supported = node.relays.borrow_mut().are_on(&view, &node.core.config);
-
-        let mut gossip = node.local.gossip.borrow_mut();
-        if is_supported {
-            gossip.announce(&view.local().id, id);
-        } else {
-            gossip.forget_announcements();
+        if node.relays.borrow_mut().are_on(&view, &node.core.config) {
+            node.local.gossip.borrow_mut().announce(&view.local().id, id);
         }
     }
 

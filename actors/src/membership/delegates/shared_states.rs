@@ -136,7 +136,7 @@ impl Delegates {
                 continue;
             };
 
-            // Nodes without version 4 of the wire protocol send no schemas.
+            // An untyped state has no schema.
             let schema = schemas.iter().find(|(schema_key, _)| *schema_key == key);
             let is_compatible = match schema {
                 Some((_, schema)) => self.check_schema(registration, from, schema),
@@ -261,8 +261,7 @@ fn append_schemas(shared: &NodeShared, states: Bytes, registrations: &[SharedSta
             schemas.push((registration.key, schema));
         }
     }
-    // A node without version 4 would count the unknown key as a dropped state in every push/pull.
-    if schemas.is_empty() || !shared.all_have_version_4() {
+    if schemas.is_empty() || !shared.core.config.wire.has_keyed_states() {
         return states;
     }
 

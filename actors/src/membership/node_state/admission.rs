@@ -13,6 +13,7 @@ use memberlist_protocol::wire::message::Remembered;
 use crate::context::actor_messages::{AdmissionOrigin, ToDelegates};
 use crate::public_types::Admit;
 use crate::runtime::{LogLine, log, logs};
+use crate::security::mismatch::refused_old_member;
 
 use super::NodeState;
 
@@ -38,6 +39,10 @@ impl NodeState {
             Ok(decision) => decision,
             Err(reason) => {
                 self.node.core.counters.count_drop(reason);
+                let is_too_old = self.node.core.config.wire.is_too_old(record.alive.versions);
+                if reason == UpdateDropReason::Incompatible && is_too_old {
+                    refused_old_member(&self.node.core, &record.alive.id, record.alive.addr);
+                }
                 return;
             }
         };

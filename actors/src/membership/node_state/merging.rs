@@ -248,7 +248,7 @@ impl NodeState {
         };
 
         match outbound.reason {
-            PushPull::Join | PushPull::Rejoin | PushPull::FollowUp { .. } => true,
+            PushPull::Join | PushPull::Rejoin | PushPull::FollowUp => true,
             PushPull::Periodic | PushPull::Heal | PushPull::AntiEntropy | PushPull::Differences => false,
         }
     }
@@ -287,7 +287,7 @@ impl NodeState {
                 let join_duration = Duration::from_millis(outbound.elapsed_millis.into());
                 self.on_join_finished(peer.shared_name(), join_duration, now);
             }
-            PushPull::FollowUp { .. } => {
+            PushPull::FollowUp => {
                 let has_found_members =
                     self.state.borrow().members.roster().len() > table_before.member_count;
                 self.on_follow_up_finished(peer.shared_name(), has_found_members, now);

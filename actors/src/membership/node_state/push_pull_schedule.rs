@@ -127,9 +127,9 @@ impl NodeState {
         }
 
         let reason = if schedule.follow_ups_left > 0 {
-            PushPull::FollowUp { lists: config.wire.has_version_2(partner.versions) }
+            PushPull::FollowUp
         } else {
-            PushPull::Periodic.or_differences(&view, &partner, config.wire)
+            PushPull::Periodic.or_differences(&view, config.wire)
         };
         self.start_push_pull(&partner, reason);
     }
@@ -171,13 +171,9 @@ impl NodeState {
         }
 
         let view = members.view();
-        let is_candidate = |member: &Member| {
-            member.state == MemberState::Alive
-                && member.id != view.local().id
-                && differences::are_exchanged(&view, member, config.wire)
-        };
-        let partner = view.members().sample(1, rng, is_candidate).pop();
-        if let Some(partner) = partner {
+        if differences::are_exchanged(&view, config.wire)
+            && let Some(partner) = push_pull::partner(&view, rng)
+        {
             self.start_push_pull(&partner, PushPull::Differences);
         }
     }
@@ -276,7 +272,7 @@ impl NodeState {
         }
 
         increment(&self.node.core.counters.settlings);
-        let reason = PushPull::AntiEntropy.or_differences(&members.view(), partner, config.wire);
+        let reason = PushPull::AntiEntropy.or_differences(&members.view(), config.wire);
         self.start_push_pull(partner, reason);
     }
 

@@ -64,7 +64,7 @@ async fn serve_kind(
         StreamKind::Ping => {
             // A packet stream begins like a ping stream, but its first frame is a greeting.
             let frame = stream.read_frame(MAX_PING).await?;
-            if Greeting::starts(&frame) && supports_packet_streams(node) {
+            if Greeting::starts(&frame) && node.core.config.wire.has_packet_streams() {
                 packet_streams::serve(node, permit, stream, &frame, from).await
             } else {
                 respond_to_ping(node, stream, &frame, from).await
@@ -72,14 +72,6 @@ async fn serve_kind(
         }
         StreamKind::User => receive_user_message(node, stream, from).await,
     }
-}
-
-fn supports_packet_streams(node: &TransportContext) -> bool {
-    node.core.config.wire.has_version_4(node.core.view.borrow().local().versions)
-}
-
-fn supports_join_checks(node: &TransportContext) -> bool {
-    node.core.config.wire.has_version_5(node.core.view.borrow().local().versions)
 }
 
 /// Serves a push/pull. If it was a join, also updates the joining node's key or label, and responds to its join check.
@@ -97,7 +89,7 @@ async fn serve_push_pull(
         key_commands::hand_over(node, &permit.limits, id.clone(), addr, credentials);
     }
 
-    if supports_join_checks(node) {
+    if node.core.config.wire.has_join_checks() {
         // The join has succeeded, and the joiner may close the stream at any time.
         let _ = join_check::serve(node, permit, stream, id, addr).await;
     }

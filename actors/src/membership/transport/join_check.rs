@@ -10,9 +10,9 @@
 //! peer -> joiner:  the result of a ping over a new connection (1 byte)
 //! ```
 //!
-//! The joiner closes the stream when it has no further request. A peer before 0.1.5 closes it after the push/pull.
+//! The joiner closes the stream when it has no further request.
 //!
-//! Only a reported failure counts against the joiner, because those peers and HashiCorp peers cannot be asked to
+//! Only a reported failure counts against the joiner, because HashiCorp peers cannot be asked to
 //! dial. One successful dial outweighs any number of failures, but the reports of ready peers take precedence. The
 //! check is not repeated after the node has found its cluster.
 
@@ -31,7 +31,6 @@ use crate::context::streams::{self, FramedStream, StreamError};
 use crate::joining::attempts::peer_reports::DueReport;
 use crate::joining::decision::{Dial, PeerReport, PeerStatus};
 use crate::membership::transport::TransportContext;
-use crate::messaging::dispatch::established::IsEstablished;
 
 /// Maximum size of a frame, in bytes. Later versions may append fields.
 const MAX_FRAME: usize = 256;
@@ -73,14 +72,12 @@ impl<'a> JoinCheck<'a> {
         peer: &NodeId,
         addr: SocketAddr,
     ) -> Option<Self> {
-        let view = node.core.view();
-        let can_be_asked = if node.core.config.wire.has_instances() {
-            let member = view.get(peer.name())?;
-            node.shared.both_have_version_5(member)
-        } else {
-            // HashiCorp's memberlist does not send its name, so the peer cannot be looked up.
-            false
-        };
+        // A peer that has not become a member reports nothing. HashiCorp's memberlist does not send its name, so such a
+        // peer cannot be looked up.
+        let can_be_asked = node.core.config.wire.has_join_checks();
+        if can_be_asked && node.core.view.borrow().get(peer.name()).is_none() {
+            return None;
+        }
 
         let due_report = DueReport::new(&node.joining, addr)?;
         let check = Self { node, stream, peer: peer.clone(), due_report, _permit: permit };
@@ -96,11 +93,8 @@ impl<'a> JoinCheck<'a> {
     /// Asks the peer, and records its report. If that fails, the next search repeats the check.
     pub(super) async fn run(mut self) {
         let start = Instant::now();
-        match self.ask(&[]).await {
-            Ok(code) => self.ask_for_dial(decode_status(code), start.elapsed()).await,
-            Err(StreamError::Timeout) => {}
-            // The peer may have version 0.1.4, which closes the stream after the push/pull.
-            Err(_) => self.ask_over_link().await,
+        if let Ok(code) = self.ask(&[]).await {
+            self.ask_for_dial(decode_status(code), start.elapsed()).await;
         }
     }
 
@@ -120,22 +114,6 @@ impl<'a> JoinCheck<'a> {
         let millis = limit.min(max_limit).as_millis() as u32;
         if let Ok(code) = self.ask(&millis.to_be_bytes()).await {
             self.finish(PeerReport { status, dial: decode_dial(code) });
-        }
-    }
-
-    /// Asks a peer of version 0.1.4 whether it was ever ready.
-    async fn ask_over_link(self) {
-        let node = self.node;
-        // Neither the peer's status nor the round-trip time is known yet.
-        let _turn = take_turn(node, PeerStatus::Searching, Duration::ZERO).await;
-        if node.joining.attempts.has_ready_peer() {
-            return;
-        }
-
-        let response = node.messaging.ask(&self.peer, &IsEstablished, node.core.config.tcp_timeout).await;
-        if let Ok(was_ready) = response {
-            let status = if was_ready { PeerStatus::WasReady } else { PeerStatus::Searching };
-            self.finish(PeerReport { status, dial: Dial::Unknown });
         }
     }
 

@@ -126,7 +126,6 @@ impl Transport {
         let view = node.core.view.borrow();
         let Unwrapped { body, sealed: encryption } =
             codec.unwrap(view.local().id.run(), packet, |visit| visit_member_runs(&view, visit))?;
-        let supports_relays = wire.has_version_2(view.local().versions);
         drop(view);
 
         if is_encryption_optional && encryption.is_none() {
@@ -140,7 +139,9 @@ impl Transport {
             let part = part?;
 
             // The messages of the broadcast relay protocol have a decoder of their own.
-            if supports_relays && let Some(message) = native::decode_relay(part) {
+            if wire.has_relays()
+                && let Some(message) = native::decode_relay(part)
+            {
                 if is_replayable {
                     return Err(WireError::Unaddressed);
                 }

@@ -1,5 +1,5 @@
-//! A built-in request that asks a member whether it has ever been ready. Version 0.1.4 has no join check, so this
-//! request replaces that check if either node has that version.
+//! A built-in request that asks a member whether it has ever been ready. Only 0.1.7 sends it, if the stream of its join
+//! check breaks.
 //!
 //! Every node responds without a registered handler.
 

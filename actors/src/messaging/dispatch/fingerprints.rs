@@ -45,8 +45,7 @@ impl MessagingLocal {
     /// Delivers a datagram or a broadcast to its handler, unless the handler expects an incompatible type.
     ///
     /// `wire_kind` is the message KIND as received, including its type fingerprint. An untyped message has no
-    /// fingerprint. The fingerprint is also absent if the sender does not support version 4 of the wire
-    /// protocol.
+    /// fingerprint, and neither has a KIND that leaves no room for one.
     pub(crate) fn deliver_unlinked(
         self: &Rc<Self>,
         from: &Sender,

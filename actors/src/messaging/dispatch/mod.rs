@@ -66,14 +66,13 @@ impl MessagingLocal {
         without_handler(&self.core, &mut message)
     }
 
-    /// Passes a new upload to its handler. `head` is the encoded message, and `schema` is its schema, if the sender
-    /// included one.
+    /// Passes a new upload to its handler. `head` is the encoded message, and `schema` is its schema.
     pub(crate) fn upload(
         &self,
         name: HandlerName<'_>,
         from: NodeId,
         head: &[u8],
-        schema: Option<&[u8]>,
+        schema: &[u8],
         body: Body,
     ) -> StartedUpload {
         if !self.handlers.has_upload_handler(name) {

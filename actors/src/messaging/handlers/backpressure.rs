@@ -1,13 +1,11 @@
 //! Per-kind flow control on the receiving side. If a peer sends messages faster than their handler can
 //! process them, this node asks the peer to pause that kind of message. Other kinds are unaffected.
 //!
-//! A sender gives up a pause after `link_window`, so the pause is repeated while the handler makes progress. Versions
-//! up to 0.1.5 ignore the repetition.
+//! A sender gives up a pause after `link_window`, so the pause is repeated while the handler makes progress.
 //!
 //! A link has a main connection, and a bulk connection for large messages. The main connection carries every pause
 //! and every resume. The bulk connection also carries pauses, so that they precede the acknowledgement that lets the
-//! peer send its next large message. A resume can overtake such a pause. Versions up to 0.1.4 would then stay paused
-//! forever, so that resume is repeated.
+//! peer send its next large message. A resume can overtake such a pause, in which case the peer ignores the pause.
 
 use std::cell::RefCell;
 use std::task::Waker;
@@ -26,12 +24,6 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// The time after which a paused handler without progress is logged.
 const STUCK_THRESHOLD: Duration = Duration::from_secs(5);
 
-/// The delay before the first repetition of a resume. Each further delay is twice as long.
-const FIRST_REPEAT_DELAY: Duration = Duration::from_millis(10);
-
-/// The repetitions end at this delay, because a peer gives up a bulk connection that is silent for so long.
-const MAX_REPEAT_DELAY: Duration = Duration::from_secs(60);
-
 /// The handlers, as their pauses see them. Each method wakes `waker` when the senders may be able to resume.
 pub(crate) trait PausedHandlers {
     /// Returns whether each handler of `name` is at most half full, and its gate, if it has one, is open.
@@ -48,7 +40,6 @@ pub(crate) trait PausedHandlers {
 #[derive(Default)]
 pub(crate) struct PausedKinds {
     pauses: RefCell<Vec<Pause>>,
-    repeats: RefCell<Vec<RepeatedResume>>,
     /// Wakes the task that serves the link's main connection. That task sends the pause and resume frames.
     connection_waker: RefCell<Option<Waker>>,
 }
@@ -89,14 +80,6 @@ impl Pause {
     }
 }
 
-/// A resume frame that is sent repeatedly, because it may overtake a pause frame on the bulk connection.
-struct RepeatedResume {
-    kind: HandlerName<'static>,
-    due: Instant,
-    /// The time between the repetition that is due and the following repetition.
-    delay: Duration,
-}
-
 impl PausedKinds {
     /// Schedules a pause frame that asks the peer to stop sending `kind`. Called when the handler is full.
     pub(crate) fn add(&self, kind: HandlerName<'static>) {
@@ -105,16 +88,11 @@ impl PausedKinds {
             return;
         }
 
-        // While a resume is still being repeated, an earlier pause may be in flight on the bulk connection.
-        let mut repeats = self.repeats.borrow_mut();
-        let is_sent_over_bulk = repeats.iter().any(|repeat| repeat.kind == kind);
-        repeats.retain(|repeat| repeat.kind != kind);
-
         let now = now();
         pauses.push(Pause {
             kind,
             is_sent: false,
-            is_sent_over_bulk,
+            is_sent_over_bulk: false,
             progress: 0,
             next_check: now,
             progressed_at: now,
@@ -133,7 +111,7 @@ impl PausedKinds {
     }
 
     /// Returns the kinds for which the bulk connection must send a pause frame, because the main connection has not.
-    /// Records those frames as sent over the bulk connection, so that their resumes are repeated.
+    /// Records those frames as sent over the bulk connection, so that a resume follows them.
     pub(crate) fn for_bulk_connection(&self) -> Vec<HandlerName<'static>> {
         let mut kinds = Vec::new();
         for pause in self.pauses.borrow_mut().iter_mut().filter(|pause| !pause.is_sent) {
@@ -144,7 +122,7 @@ impl PausedKinds {
     }
 
     /// Calls `send` for each pause or resume frame that the main connection must send. `waker` is woken when the
-    /// handler of a paused message kind has capacity again. Returns the time at which the next frame is due.
+    /// handler of a paused message kind has capacity again. Returns the time at which the next check is due.
     pub(crate) fn send_changes(
         &self,
         handlers: &dyn PausedHandlers,
@@ -152,7 +130,6 @@ impl PausedKinds {
         mut send: impl FnMut(FlowControl<'_>),
     ) -> Option<Instant> {
         keep_waker(&mut self.connection_waker.borrow_mut(), waker);
-        let mut repeats = self.repeats.borrow_mut();
         let mut pauses = self.pauses.borrow_mut();
 
         // A pause stays while its handler is full. Otherwise it ends, with a resume if the peer may know of it.
@@ -167,34 +144,14 @@ impl PausedKinds {
                 if has_progressed || !was_sent {
                     send_pause(kind, &mut send);
                 }
-            } else if pause.is_sent_over_bulk {
-                // The first resume is due immediately, so this call still sends it.
-                repeats.push(RepeatedResume { kind, due: now(), delay: FIRST_REPEAT_DELAY });
-            } else if was_sent {
+            } else if was_sent || pause.is_sent_over_bulk {
                 send_resume(kind, &mut send);
             }
             stays_paused
         });
 
-        send_due_resumes(&mut repeats, &mut send);
-
-        let repeat_times = repeats.iter().map(|repeat| repeat.due);
-        let check_times = pauses.iter().map(|pause| pause.next_check);
-        repeat_times.chain(check_times).min()
+        pauses.iter().map(|pause| pause.next_check).min()
     }
-}
-
-/// Sends the repeated resumes that are due, and removes those whose repetitions have ended.
-#[inline]
-fn send_due_resumes(repeats: &mut Vec<RepeatedResume>, send: &mut impl FnMut(FlowControl<'_>)) {
-    for repeat in repeats.iter_mut().filter(|repeat| repeat.due <= now()) {
-        send_resume(repeat.kind, send);
-        repeat.due = now() + repeat.delay;
-        repeat.delay *= 2;
-    }
-
-    // Each delay has been doubled since it was last used, so the limit is doubled too.
-    repeats.retain(|repeat| repeat.delay <= 2 * MAX_REPEAT_DELAY);
 }
 
 fn send_pause(kind: HandlerName<'_>, send: &mut impl FnMut(FlowControl<'_>)) {
@@ -209,13 +166,11 @@ fn send_resume(kind: HandlerName<'_>, send: &mut impl FnMut(FlowControl<'_>)) {
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::sleep_until;
-
     use super::*;
     use crate::messaging::handlers::HandlerTable;
 
-    /// Pauses a kind whose handler has room again, and returns the times of the resume frames, in milliseconds.
-    async fn resumes(is_sent_over_bulk: bool) -> Vec<u128> {
+    /// Pauses a kind whose handler has room again, and returns the number of resume frames.
+    fn count_resumes(is_sent_over_bulk: bool) -> usize {
         let kinds = PausedKinds::default();
         kinds.add(HandlerName::of("blob/1"));
         if is_sent_over_bulk {
@@ -224,23 +179,17 @@ mod tests {
         // The pause may still be in flight when a new main connection begins.
         kinds.mark_unsent();
 
-        let start = now();
-        let mut times = Vec::new();
-        let mut record = |frame: FlowControl<'_>| {
+        let mut count = 0;
+        let next_check = kinds.send_changes(&HandlerTable::default(), Waker::noop(), |frame| {
             assert_eq!(frame, FlowControl::Resume("blob/1"));
-            times.push((now() - start).as_millis());
-        };
-        while let Some(due) = kinds.send_changes(&HandlerTable::default(), Waker::noop(), &mut record) {
-            sleep_until(due.into()).await;
-        }
-        times
+            count += 1;
+        });
+        assert_eq!(next_check, None);
+        count
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn resume_is_repeated_for_over_a_minute_only_after_a_pause_on_the_bulk_connection() {
-        let times = resumes(true).await;
-        assert_eq!(times[..4], [0, 10, 30, 70]);
-        assert_eq!(times.last(), Some(&81_910));
-        assert!(resumes(false).await.is_empty());
+    #[test]
+    fn pause_that_the_main_connection_has_not_sent_is_resumed_only_if_the_bulk_connection_has_sent_it() {
+        assert_eq!([true, false].map(count_resumes), [1, 0]);
     }
 }

@@ -59,8 +59,8 @@ pub(crate) struct IncomingMessage<'a> {
     pub(crate) deadline: Option<Instant>,
     /// The node's clock at the arrival, once it has been read. Consecutive requests on a connection share one reading.
     pub(crate) arrival_clock: Option<u64>,
-    /// The message kinds that the sending peer has been asked to pause. `None` if the peer does not support
-    /// flow control.
+    /// The message kinds that the sending peer has been asked to pause. `None` if the message has not
+    /// arrived over a link.
     pub(crate) paused_kinds: Option<&'a PausedKinds>,
     /// The schemas that the sending peer has provided for its message types.
     pub(crate) types: Option<&'a ReceivedTypes>,

@@ -46,18 +46,17 @@ impl Handlers {
     }
 
     /// Passes a new upload to its handler, which responds asynchronously. `head` is the encoded message that precedes
-    /// the body. Its `schema` is `None` if the sender does not support version 4 of the wire protocol.
+    /// the body, and `schema` describes its type.
     pub(crate) fn begin_upload(
         &self,
         core: &Arc<Core>,
         name: HandlerName<'_>,
         from: NodeId,
-        (head, schema): (&[u8], Option<&[u8]>),
+        (head, schema): (&[u8], &[u8]),
         body: Body,
     ) -> StartedUpload {
         let route = self.uploads.borrow().get(&name).cloned();
         if let Some(route) = &route
-            && let Some(schema) = schema
             && !self.is_head_compatible(core, name, &from, schema, route)
         {
             core.counters.count_drop(DropReason::Undecodable);

@@ -2,7 +2,7 @@
 //! handler's [feed](super::feed) drains it.
 //!
 //! The queue also counts the handler's [load](super::load), which includes the messages that have left it. When the
-//! handler is full, peers that support flow control are asked to pause, and the messages of other senders are refused.
+//! handler is full, the senders on links are asked to pause, and other messages are refused.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
@@ -208,7 +208,7 @@ impl<T: Handled> HandlerQueue<T> {
     }
 
     /// Returns whether the queue can accept a message of `len` bytes. `can_pause` is true if the sender
-    /// supports flow control. Such a sender may still have messages in flight when it is asked to pause, so a
+    /// uses a link. Such a sender may still have messages in flight when it is asked to pause, so a
     /// higher limit applies to it.
     #[inline]
     pub(super) fn has_room(&self, len: usize, can_pause: bool) -> bool {

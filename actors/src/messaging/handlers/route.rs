@@ -302,8 +302,8 @@ pub(super) fn check_same_type(core: &Core, served: Option<&MessageType>, new_typ
     false
 }
 
-/// Asks the sending peer to pause messages for the handler `name`. Does nothing if the peer does not support flow
-/// control.
+/// Asks the sending peer to pause messages for the handler `name`. Does nothing if the peer does not use a
+/// link.
 #[inline]
 pub(super) fn pause_sender(paused_kinds: Option<&PausedKinds>, name: HandlerName<'static>) {
     if let Some(paused_kinds) = paused_kinds {

@@ -150,7 +150,7 @@ impl Peer {
             Err(SendError::TooLarge { .. }) => {
                 // The bytes may exceed the path MTU. Use the link, unless they do not fit into any packet.
                 let shared = &self.node.shared;
-                let (target, _) = self.datagram_target()?;
+                let target = self.datagram_target()?;
                 shared.datagrams.check(&target, "", bytes.len(), shared.longest_datagram())?;
                 self.send_bytes(bytes)?;
                 Ok(())
@@ -202,22 +202,19 @@ impl Peer {
         }
 
         let shared = &self.node.shared;
-        let kind = message_type.map_or("", MessageType::kind);
-        shared.check_kind(kind)?;
-        let (target, member) = self.datagram_target()?;
-
-        // From version 4 of the wire protocol, the KIND is tagged with a fingerprint of the type.
-        let wire_kind = match message_type.and_then(MessageType::tagged_kind) {
-            Some(tagged_kind) if shared.both_have_version_4(&member) => tagged_kind,
-            _ => kind,
+        let wire_kind = match message_type {
+            Some(message_type) => shared.wire_kind(message_type)?,
+            None => "",
         };
+        let target = self.datagram_target()?;
+
         // A cast has the same size limit as any message in a gossip packet.
         let max_size = shared.max_broadcast.load(Relaxed);
         shared.datagrams.push(&target, wire_kind, bytes, max_size)
     }
 
-    /// Returns the destination for the peer's datagrams, and the peer's current record.
-    fn datagram_target(&self) -> Result<(Target, Arc<Member>), SendError> {
+    /// Returns the destination for the peer's datagrams.
+    fn datagram_target(&self) -> Result<Target, SendError> {
         let core = &self.node.core;
         let member = self.member().ok_or_else(|| missing_member_error(core))?;
         let addr = member.addr;
@@ -225,8 +222,7 @@ impl Peer {
             return Err(SendError::NotAllowed(addr));
         }
 
-        let target = Target { addr, id: Some(self.id.clone()), run: self.id.run() };
-        Ok((target, member))
+        Ok(Target { addr, id: Some(self.id.clone()), run: self.id.run() })
     }
 
     /// Queues a one-way message for the peer's [handler](crate::Cluster::serve). This method never blocks.

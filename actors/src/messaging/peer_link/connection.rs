@@ -11,9 +11,7 @@ use std::time::Duration;
 
 use memberlist_protocol::config::Config;
 use memberlist_protocol::wire::WireError;
-use memberlist_protocol::wire::link::{
-    ClockFrame, FlowControl, Frame, MessageFrame, TraceFrame, TypeFrame, read,
-};
+use memberlist_protocol::wire::link::{FlowControl, Frame, MessageFrame, TraceFrame, TypeFrame, read};
 use tokio::io::AsyncWrite;
 use tokio::task::yield_now;
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -75,11 +73,6 @@ pub(super) trait LinkEnd {
 
     /// Handles the trace context of the next message. Only the receiving end receives these frames.
     fn on_trace(&mut self, _: Result<TraceFrame, WireError>) -> Result<(), StreamError> {
-        Err(WireError::Kind.into())
-    }
-
-    /// Handles a reading of the peer's clock. Only the sending end receives these frames.
-    fn on_clock(&mut self, _: ClockFrame<'_>) -> Result<(), StreamError> {
         Err(WireError::Kind.into())
     }
 
@@ -360,8 +353,7 @@ fn handle_frames(input: &mut ReadBuffer, end: &mut impl LinkEnd) -> Result<bool,
 
             match read(bytes) {
                 Ok(frame) => end.on_frame(frame)?,
-                // `read` knows only the frame types of version 1.
-                Err(WireError::Kind) => handle_extension_frame(bytes, end)?,
+                Err(WireError::Kind) => handle_other_frame(bytes, end)?,
                 Err(error) => return Err(error.into()),
             }
             frames.advance();
@@ -387,14 +379,12 @@ fn skip_unwanted_long_frame(input: &mut ReadBuffer, end: &mut impl LinkEnd) -> R
     Ok(())
 }
 
-/// Handles a frame type that was added after version 1 of the wire protocol.
-fn handle_extension_frame(bytes: &[u8], end: &mut impl LinkEnd) -> Result<(), StreamError> {
+/// Handles a frame that is neither a message nor a [`Frame`].
+fn handle_other_frame(bytes: &[u8], end: &mut impl LinkEnd) -> Result<(), StreamError> {
     if let Some(frame) = FlowControl::read(bytes) {
         end.on_flow_control(frame?)
     } else if let Some(frame) = TypeFrame::read(bytes) {
         end.on_type_frame(frame?)
-    } else if let Some(frame) = ClockFrame::read(bytes) {
-        end.on_clock(frame?)
     } else if let Some(frame) = TraceFrame::read(bytes) {
         end.on_trace(frame)
     } else {

@@ -100,17 +100,12 @@ impl InboundState {
 }
 
 /// The state of one inbound connection. It identifies the connection within its link. It also records the
-/// sending peer's identity and supported features.
+/// sending peer's identity.
 pub(super) struct InboundConnection {
     pub(super) id: ConnectionId,
     pub(super) from: Sender,
-    /// Whether the peer supports flow control, and can therefore pause a message kind.
-    pub(super) can_pause: bool,
     /// The message types whose schemas the peer has sent on this connection.
     pub(super) types: ReceivedTypes,
-    /// Whether the peer supports clock frames. With these frames, the peer can express a request's deadline
-    /// as a time on this node's clock.
-    pub(super) reads_clock: bool,
     /// The trace context of the next message.
     pub(super) trace: Cell<Option<TraceContext>>,
     /// If the peer is not authenticated, this guard keeps that problem reported while the connection is open.
@@ -142,7 +137,7 @@ impl InboundConnection {
             responder,
             deadline,
             arrival_clock: None,
-            paused_kinds: self.can_pause.then_some(paused_kinds),
+            paused_kinds: Some(paused_kinds),
             types: Some(&self.types),
             trace: self.trace.get(),
         })

@@ -57,13 +57,9 @@ struct BulkMessage {
 }
 
 /// Sends the large messages of a link until the link is idle.
-pub(super) async fn send(
-    stream: &mut FramedStream<'_>,
-    link: &Link,
-    mut types: SentTypes,
-    sends_traces: bool,
-) -> Result<(), StreamError> {
+pub(super) async fn send(stream: &mut FramedStream<'_>, link: &Link) -> Result<(), StreamError> {
     let core = &stream.local.core;
+    let mut types = SentTypes::default();
     stream.min_rate = Some(MIN_TRANSFER_RATE);
 
     loop {
@@ -82,7 +78,7 @@ pub(super) async fn send(
         let mut batch_bytes = 0;
         let mut next = Some(first);
         while let Some(message) = next {
-            batch_bytes += write_message(stream, link, &message, sends_traces).await?;
+            batch_bytes += write_message(stream, link, &message).await?;
             batch_len += 1;
 
             let has_room = batch_bytes < MAX_UNACKED_BYTES;
@@ -127,12 +123,11 @@ async fn write_message(
     stream: &mut FramedStream<'_>,
     link: &Link,
     message: &BulkMessage,
-    sends_traces: bool,
 ) -> Result<usize, StreamError> {
     if let Some(type_frame) = &message.type_frame {
         stream.write(&[without_length(type_frame)]).await?;
     }
-    if sends_traces && let Some(context) = message.trace {
+    if let Some(context) = message.trace {
         let trace_frame = encode(|out| TraceFrame(context).write(out));
         stream.write(&[without_length(&trace_frame)]).await?;
     }
@@ -144,19 +139,11 @@ async fn write_message(
 
 fn encode_header(link: &Link, message: &BulkMessage) -> Vec<u8> {
     let id = (Lane::Bulk, message.number);
-    let now = now();
     let peer_clock = link.clock();
 
     let mut name_buffer = [0; MAX_KIND];
     let mut header = Vec::with_capacity(MAX_AROUND);
-    message.kind.begin_frame(
-        id,
-        message.payload.len(),
-        now,
-        peer_clock.as_ref(),
-        &mut name_buffer,
-        &mut header,
-    );
+    message.kind.begin_frame(id, message.payload.len(), &peer_clock, &mut name_buffer, &mut header);
     header
 }
 

@@ -107,7 +107,6 @@ impl<'a> Loopback<'a> {
             inbound.lock().paused_kinds.mark_unsent();
         }
 
-        let sends_schemas = true;
         Ok(Self {
             node,
             link,
@@ -115,7 +114,7 @@ impl<'a> Loopback<'a> {
             from: Sender::Member(link.peer.clone()),
             responses: Arc::new(LoopbackResponses { link: link.clone(), core: node.core.clone() }),
             inbound,
-            sent_types: RefCell::new(SentTypes::new(sends_schemas)),
+            sent_types: RefCell::default(),
             received_types: ReceivedTypes::default(),
         })
     }
@@ -229,7 +228,6 @@ impl<'a> Loopback<'a> {
         inbound.paused_kinds.send_changes(handlers, waker, |frame| match frame {
             FlowControl::Pause(kind) => self.link.pause(kind, now()),
             FlowControl::Resume(kind) => self.link.resume(kind),
-            _ => {}
         });
     }
 }

@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 
 use memberlist_protocol::config::Config;
 use memberlist_protocol::link::{Carrier, Hello, Limits};
-use memberlist_protocol::membership::Member;
-use memberlist_protocol::wire::link::ClockFrame;
+use memberlist_protocol::wire::link::Frame;
 use memberlist_protocol::wire::schema::MAX_SCHEMA;
 use memberlist_protocol::wire::state::Refusal;
 use memberlist_protocol::wire::stream::StreamKind;
@@ -23,7 +22,6 @@ use crate::context::streams::{FramedStream, StreamError, dial, report_failure};
 use crate::messaging::peer_link::{LinkContext, hashicorp, large_messages, loopback, migration};
 use crate::messaging::send_queues::ToLink;
 use crate::messaging::send_queues::peer_queue::Link;
-use crate::messaging::send_queues::types::SentTypes;
 use crate::metrics::increment;
 use crate::network::Connection;
 use crate::public_types::LinkEvent;
@@ -129,7 +127,7 @@ async fn connect_and_transfer(
         return Ok(());
     }
 
-    // The handshake consists of the hello, the welcome and, if both nodes support it, a reading of the peer's clock.
+    // The handshake consists of the hello, the welcome and a reading of the peer's clock.
     let hello_sent_at = now();
     let hello = link.next_hello(carrier, &node.core);
     stream.write(&[&codec::encode_hello(&hello)]).await?;
@@ -137,11 +135,9 @@ async fn connect_and_transfer(
     drop(dial_permit);
     let welcome = response.map_err(StreamError::Refused)?;
 
-    if node.core.exchanges_clocks(&member) {
-        let reading = read_clock(&mut stream).await?;
-        let round_trip = None;
-        link.update_clock(reading, now(), round_trip);
-    }
+    let reading = read_clock(&mut stream).await?;
+    let round_trip = None;
+    link.update_clock(reading, now(), round_trip);
 
     let established_at = now();
     link.apply_welcome(&node.core, &hello, &welcome, member.addr, established_at)?;
@@ -149,7 +145,7 @@ async fn connect_and_transfer(
     increment(&node.core.counters.links_up);
 
     let handshake_duration = established_at - hello_sent_at;
-    transfer(node, link, &mut stream, &member, &hello, handshake_duration).await
+    transfer(node, link, &mut stream, member.addr, &hello, handshake_duration).await
 }
 
 /// Dials `addr`. Releases the `permit` if that takes long, because an unresponsive peer must not delay dials to other
@@ -171,8 +167,8 @@ async fn dial_peer(
 /// Reads the reading of the peer's clock that follows its welcome.
 async fn read_clock(stream: &mut FramedStream<'_>) -> Result<u64, StreamError> {
     let frame = stream.read_response(frames::MAX_AROUND).await?;
-    match ClockFrame::read(&frame).transpose()? {
-        Some(ClockFrame::Now(reading)) => Ok(reading),
+    match frames::read(&frame)? {
+        Frame::Clock(reading) => Ok(reading),
         _ => Err(WireError::Kind.into()),
     }
 }
@@ -182,32 +178,20 @@ async fn transfer(
     node: &LinkContext,
     link: &Arc<Link>,
     stream: &mut FramedStream<'_>,
-    member: &Member,
+    addr: SocketAddr,
     hello: &Hello,
     handshake_duration: Duration,
 ) -> Result<(), StreamError> {
-    let sends_schemas = node.core.config.wire.has_version_3(member.versions);
-    let types = SentTypes::new(sends_schemas);
-    let sends_traces = node.shared.both_have_version_4(member);
-
     match hello.carrier {
         Carrier::Main => {
-            let end = SendingEnd::new(
-                node,
-                link,
-                member.addr,
-                hello.answers,
-                types,
-                sends_traces,
-                handshake_duration,
-            );
+            let end = SendingEnd::new(node, link, addr, hello.answers, handshake_duration);
             // The sending end never needs the node's thread.
             migration::run(node, stream, end, frame_limits(&node.core.config), |_| ()).await
         }
         Carrier::Bulk => tokio::select! {
             biased;
             () = link.stalls.bulk_stalled() => Err(StreamError::Timeout),
-            result = large_messages::send(stream, link, types, sends_traces) => {
+            result = large_messages::send(stream, link) => {
                 if result.is_ok() {
                     // An idle connection closes so soon that the backoff would grow as after a failure, so reset it.
                     let _ = link.inbox.push_unbounded(ToLink::Alive);

@@ -9,7 +9,7 @@ use std::task::Context;
 use memberlist_protocol::internal::lock;
 use memberlist_protocol::link::{Carrier, Received};
 use memberlist_protocol::wire::handler_name::HandlerName;
-use memberlist_protocol::wire::link::{ClockFrame, DeliveryMode, Frame, MessageFrame, TraceFrame, TypeFrame};
+use memberlist_protocol::wire::link::{DeliveryMode, Frame, MessageFrame, TraceFrame, TypeFrame};
 use memberlist_protocol::wire::message::Receipt;
 use memberlist_protocol::wire::{WireError, link as frames};
 use tokio::time::Instant;
@@ -259,9 +259,7 @@ impl ReceivingEnd {
 
     fn write_pong(&self, token: u64, out: &mut WriteBuffer) {
         frames::begin(&Frame::Pong(token), 0, out.frames());
-        if self.connection.reads_clock {
-            ClockFrame::Now(self.core.clock.read()).begin(0, out.frames());
-        }
+        frames::begin(&Frame::Clock(self.core.clock.read()), 0, out.frames());
     }
 }
 

@@ -140,11 +140,8 @@ impl ResponseBox {
         core: &Core,
         frame: &MessageFrame<'_>,
     ) -> Option<(PeerResponder, Instant)> {
-        let deadline = match frame.mode {
-            DeliveryMode::RequestUntil(reading) => core.clock.instant_of(reading),
-            DeliveryMode::RequestWithin(millis) => now() + Duration::from_millis(millis.into()),
-            DeliveryMode::OneWay | DeliveryMode::Broadcast => return None,
-        };
+        let DeliveryMode::Request(reading) = frame.mode else { return None };
+        let deadline = core.clock.instant_of(reading);
         let request_id = pack_request_id(frame.lane, frame.number);
         Some((PeerResponder::new(self.clone(), request_id), deadline))
     }

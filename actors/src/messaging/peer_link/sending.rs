@@ -15,7 +15,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use memberlist_protocol::link::{Carrier, Lane};
-use memberlist_protocol::wire::link::{ClockFrame, FlowControl, Frame, TraceFrame, TypeFrame, begin};
+use memberlist_protocol::wire::link::{FlowControl, Frame, TraceFrame, TypeFrame, begin};
 use memberlist_protocol::wire::message::MAX_KIND;
 use memberlist_protocol::wire::state::Refusal;
 use memberlist_protocol::wire::{WireError, link as frames};
@@ -62,10 +62,8 @@ pub(super) struct SendingEnd {
     purge_due: Instant,
     /// The message types whose schemas have been sent to the peer on this connection.
     types: SentTypes,
-    /// Whether the peer supports trace contexts.
-    sends_traces: bool,
     /// A copy of the link's estimate of the peer's clock, which avoids locking the link for each write.
-    clock: Option<PeerClock>,
+    clock: PeerClock,
     /// The time at which the current batch of incoming frames began. Its frames share this reading of the clock.
     batch_read_at: Option<Instant>,
     stall_watch: StallWatch,
@@ -85,8 +83,6 @@ impl SendingEnd {
         link: &Arc<Link>,
         addr: SocketAddr,
         response_count: u64,
-        types: SentTypes,
-        sends_traces: bool,
         handshake_duration: Duration,
     ) -> Self {
         let is_resending = !link.is_acknowledged(Carrier::Main);
@@ -106,8 +102,7 @@ impl SendingEnd {
             kept_up_at: now(),
             idle_since: None,
             purge_due: now() + KEEPALIVE_INTERVAL,
-            types,
-            sends_traces,
+            types: SentTypes::default(),
             clock: link.clock(),
             batch_read_at: None,
             stall_watch: StallWatch::new(handshake_duration, timeout_factor),
@@ -132,6 +127,11 @@ impl LinkEnd for SendingEnd {
                 self.responses_ack.add(1, payload.len());
             }
             Frame::Pong(token) => self.on_pong(token, now),
+            Frame::Clock(reading) => {
+                // A reading is valid only after a pong, whose round-trip time shows how old the reading is.
+                let round_trip = self.round_trip.take().ok_or(WireError::Kind)?;
+                self.clock = self.link.update_clock(reading, now, Some(round_trip));
+            }
             Frame::Bye(code) => return Err(StreamError::Refused(Refusal::of_code(code))),
             _ => return Err(WireError::Kind.into()),
         }
@@ -159,7 +159,6 @@ impl LinkEnd for SendingEnd {
         match frame {
             FlowControl::Pause(kind) => self.link.pause(kind, now()),
             FlowControl::Resume(kind) => self.link.resume(kind),
-            _ => return Err(WireError::Kind.into()),
         }
         Ok(())
     }
@@ -172,18 +171,6 @@ impl LinkEnd for SendingEnd {
             _ => return Err(WireError::Kind.into()),
         }
         Ok(())
-    }
-
-    /// A reading is valid only after a pong, whose round-trip time shows how old the reading is.
-    fn on_clock(&mut self, frame: ClockFrame<'_>) -> Result<(), StreamError> {
-        match (frame, self.round_trip.take()) {
-            (ClockFrame::Now(reading), Some(round_trip)) => {
-                self.link.update_clock(reading, now(), Some(round_trip));
-                self.clock = self.link.clock();
-                Ok(())
-            }
-            _ => Err(WireError::Kind.into()),
-        }
     }
 
     fn accepts_long_frame(&self, frame: &Frame<'_>, len: usize) -> Result<bool, StreamError> {
@@ -213,7 +200,7 @@ impl LinkEnd for SendingEnd {
             self.write_ping(out);
         }
 
-        let is_idle = self.write_messages(out, now, cx);
+        let is_idle = self.write_messages(out, cx);
         if !is_idle {
             self.stall_watch.start();
         }
@@ -338,23 +325,21 @@ impl SendingEnd {
 
     /// Writes queued messages until `out` is full. Returns whether the connection is idle.
     #[inline(always)]
-    fn write_messages(&mut self, out: &mut WriteBuffer, now: Instant, cx: &Context<'_>) -> bool {
-        let clock = self.clock.as_ref();
+    fn write_messages(&mut self, out: &mut WriteBuffer, cx: &Context<'_>) -> bool {
+        let clock = &self.clock;
         let types = &mut self.types;
         let mut name_buffer = [0; MAX_KIND];
 
         self.link.write_queued(Carrier::Main, cx.waker(), |lane, number, message| {
             // The schema of a new type and the trace context precede their message.
             types.describe_if_needed(message, |type_frame| type_frame.write(out.frames()));
-            if self.sends_traces
-                && let Some(context) = message.trace()
-            {
+            if let Some(context) = message.trace() {
                 TraceFrame(context).write(out.frames());
             }
 
             let payload = &message.bytes;
             out.push(payload, |header| {
-                message.kind.begin_frame((lane, number), payload.len(), now, clock, &mut name_buffer, header);
+                message.kind.begin_frame((lane, number), payload.len(), clock, &mut name_buffer, header);
             });
             !out.is_full()
         })

@@ -9,7 +9,7 @@ use std::time::Duration;
 use memberlist_protocol::internal::lock;
 use memberlist_protocol::link::{Carrier, Hello, Limits, Welcome};
 use memberlist_protocol::membership::{Member, MemberState};
-use memberlist_protocol::wire::link::{ClockFrame, LENGTH, MAX_AROUND};
+use memberlist_protocol::wire::link::{self as frames, Frame, LENGTH, MAX_AROUND};
 use memberlist_protocol::wire::native as codec;
 use memberlist_protocol::wire::schema::MAX_SCHEMA;
 use memberlist_protocol::wire::state::Refusal;
@@ -104,9 +104,7 @@ pub(crate) async fn serve(
             return Ok(());
         }
     };
-    if connection.reads_clock {
-        write_clock(&node.core, stream).await?;
-    }
+    write_clock(&node.core, stream).await?;
 
     let inbound = &guard.inbound;
     let connection_id = connection.id;
@@ -157,8 +155,6 @@ async fn admit(
     let connection = InboundConnection {
         id: hello.place(),
         from: if is_authenticated { Sender::Member(hello.from.clone()) } else { Sender::Address(remote) },
-        can_pause: node.core.config.wire.has_version_2(member.versions),
-        reads_clock: node.core.exchanges_clocks(&member),
         types: ReceivedTypes::default(),
         trace: Cell::new(None),
         _unverified: (!is_authenticated).then(|| node.core.rewritten.unverified_connection()),
@@ -230,7 +226,7 @@ fn is_on_probation(core: &Core, hello: &Hello) -> bool {
 /// Sends a reading of this node's clock, with which the peer can express the deadlines of its requests.
 async fn write_clock(core: &Core, stream: &mut FramedStream<'_>) -> Result<(), StreamError> {
     let mut frame = Vec::new();
-    ClockFrame::Now(core.clock.read()).begin(0, &mut frame);
+    frames::begin(&Frame::Clock(core.clock.read()), 0, &mut frame);
     // The stream adds its own length prefix.
     stream.write(&[&frame[LENGTH..]]).await
 }

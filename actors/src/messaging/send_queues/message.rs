@@ -41,26 +41,20 @@ impl MessageKind {
     /// Appends the frame header for a message to `out`. `len` is the payload size in bytes, and `name_buffer` is
     /// scratch space for the handler's name.
     ///
-    /// The header of a request includes the request's deadline. If the peer's clock is known, the deadline is
-    /// a time on that clock. Otherwise, it is a relative timeout.
+    /// The header of a request includes the request's deadline. It is a time on the peer's `clock`.
     #[inline]
     pub(crate) fn begin_frame(
         self,
         (lane, number): (Lane, u64),
         len: usize,
-        now: Instant,
-        clock: Option<&PeerClock>,
+        clock: &PeerClock,
         name_buffer: &mut NameRoom,
         out: &mut Vec<u8>,
     ) {
-        let mode = match (self, clock) {
-            (Self::Tell(_), _) => DeliveryMode::OneWay,
-            (Self::Ask(_, deadline), Some(clock)) => DeliveryMode::RequestUntil(clock.reading_at(deadline)),
-            (Self::Ask(_, deadline), None) => {
-                let millis_left = deadline.saturating_duration_since(now).as_millis();
-                DeliveryMode::RequestWithin(u32::try_from(millis_left).unwrap_or(u32::MAX))
-            }
-            (Self::Broadcast, _) => DeliveryMode::Broadcast,
+        let mode = match self {
+            Self::Tell(_) => DeliveryMode::OneWay,
+            Self::Ask(_, deadline) => DeliveryMode::Request(clock.reading_at(deadline)),
+            Self::Broadcast => DeliveryMode::Broadcast,
         };
         let name = match self {
             Self::Tell(name) | Self::Ask(name, _) => name.write_bytes(name_buffer),

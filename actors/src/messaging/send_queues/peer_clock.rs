@@ -3,8 +3,6 @@
 //! A request's deadline is sent as a time on the peer's clock. Even if the request is delayed in transit, it
 //! therefore does not start after its deadline. The peer reports its clock after each handshake and in each response to
 //! a ping.
-//!
-//! A request to a member with wire version 1 or 2 carries the remaining time instead of a deadline.
 
 use std::time::{Duration, Instant};
 

@@ -8,8 +8,6 @@
 //!   receiver:                           receipt |                response, at any time
 //! ```
 //!
-//! The schema is sent only between nodes that support version 4 of the wire protocol.
-//!
 //! The receiver sends empty frames as keepalives, so an upload can wait for its handler or its source for any time. The
 //! sender has no keepalive, because its empty frame ends the body.
 
@@ -25,8 +23,8 @@ mod sending;
 pub(crate) use receiving::serve;
 pub(crate) use sending::send;
 
-/// A flag bit in the byte that stores the length of the message KIND. If the bit is set, the next frame
-/// contains a schema. That schema describes the upload's head message and the handler's result type.
+/// A flag bit in the byte that stores the length of the message KIND. It is always set, and announces the next
+/// frame, whose schema describes the upload's head message and the handler's result type.
 const HAS_SCHEMA: u8 = 0x80;
 
 /// The time after which the sender gives up a connection that neither accepts nor delivers any data.

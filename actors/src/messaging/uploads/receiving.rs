@@ -43,8 +43,6 @@ struct AcceptedUpload {
 /// The part of an upload's first frame that follows the IDs of the sender and the recipient.
 struct Head<'a> {
     handler: HandlerName<'a>,
-    /// Whether a frame with a schema follows.
-    has_schema: bool,
     message: &'a [u8],
 }
 
@@ -52,7 +50,9 @@ impl<'a> Head<'a> {
     /// Decodes a length byte, a handler name of that length, and the encoded message.
     fn decode(bytes: &'a [u8]) -> Result<Self, WireError> {
         let (length_byte, rest) = bytes.split_first().ok_or(WireError::Truncated)?;
-        let has_schema = length_byte & HAS_SCHEMA != 0;
+        if length_byte & HAS_SCHEMA == 0 {
+            return Err(WireError::Flags);
+        }
         let name_len = usize::from(length_byte & !HAS_SCHEMA);
         if name_len > MAX_KIND {
             return Err(WireError::Truncated);
@@ -60,7 +60,7 @@ impl<'a> Head<'a> {
 
         let (name, message) = rest.split_at_checked(name_len).ok_or(WireError::Truncated)?;
         let name = std::str::from_utf8(name).map_err(|_| WireError::Name)?;
-        Ok(Self { handler: HandlerName::read(name), has_schema, message })
+        Ok(Self { handler: HandlerName::read(name), message })
     }
 }
 
@@ -108,7 +108,7 @@ async fn accept(
     stream.await_member_faults(from, &sender).await?;
 
     let head = Head::decode(&frame[address_len..])?;
-    let schema = if head.has_schema { Some(stream.read_frame(MAX_SCHEMA).await?) } else { None };
+    let schema = stream.read_frame(MAX_SCHEMA).await?;
 
     let is_encrypted = stream.key().is_some();
     let is_verified = match node.core.live_member(&sender) {
@@ -128,7 +128,7 @@ async fn accept(
         return Ok(Err(Receipt::Busy));
     }
 
-    match node.upload(head.handler, sender.clone(), head.message, schema.as_deref(), body) {
+    match node.upload(head.handler, sender.clone(), head.message, &schema, body) {
         Ok((response, task)) => {
             node.local.spawn("upload", task);
             Ok(Ok(AcceptedUpload { sender, response }))

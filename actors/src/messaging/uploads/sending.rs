@@ -5,7 +5,7 @@ use std::io;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use memberlist_protocol::membership::{Member, NodeId};
+use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::link::AnswerKind;
 use memberlist_protocol::wire::message::{MAX_KIND, PayloadAddress, Receipt};
@@ -114,7 +114,7 @@ async fn transfer(
     stream.open(StreamKind::Upload).await?;
 
     *may_have_arrived = true;
-    send_head(node, &mut stream, &member, head).await?;
+    send_head(node, &mut stream, head).await?;
     let receipt_frame = stream.read_response(RECEIPT_LEN).await?;
     drop(handshake_permit);
 
@@ -132,11 +132,10 @@ async fn transfer(
     Ok(result.map(|bytes| bytes.to_bytes()))
 }
 
-/// Writes the head, followed by its schema if `member` supports schemas.
+/// Writes the head, followed by its schema.
 async fn send_head(
     node: &MessagingLocal,
     stream: &mut FramedStream<'_>,
-    member: &Member,
     head: &Head<'_>,
 ) -> Result<(), StreamError> {
     let from = node.core.view.borrow().local().id.clone();
@@ -144,15 +143,10 @@ async fn send_head(
 
     let mut name_buffer = [0; MAX_KIND];
     let name = head.handler.write(&mut name_buffer);
-    let has_schema = node.shared.both_have_version_4(member);
-    let flag = if has_schema { HAS_SCHEMA } else { 0 };
-    let length_byte = name.len() as u8 | flag;
+    let length_byte = name.len() as u8 | HAS_SCHEMA;
 
     stream.write(&[&address, &[length_byte], name.as_bytes(), head.message]).await?;
-    if has_schema {
-        stream.write(&[head.message_type.description()]).await?;
-    }
-    Ok(())
+    stream.write(&[head.message_type.description()]).await
 }
 
 /// Returns why the peer has refused an upload, or `None` if the receipt accepts it.

@@ -112,7 +112,7 @@ fn refused_neighbour_connection_starts_indirect_pings_immediately() {
     let mut fixture = watcher(20);
     let seq = pings(&fixture.step())[0].seq;
     assert!(matches!(fixture.step()[..], [Action::StreamPing { .. }]));
-    fixture.stream_ping(seq, StreamPingOutcome::Refused).unwrap();
+    fixture.stream_ping(seq, DialOutcome::Refused).unwrap();
     let refused = fixture.now;
     let actions = fixture.step();
     assert_eq!((actions.len(), requests(&actions).len(), fixture.now), (3, 3, refused));

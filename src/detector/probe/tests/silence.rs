@@ -137,7 +137,7 @@ fn ack_that_is_late_or_takes_another_path_is_packet_loss() {
         fixture.ack(helpers[0].request.seq).unwrap();
     }));
     assert!(counts_as_packet_loss(|fixture, seq, _| {
-        fixture.stream_ping(seq, StreamPingOutcome::Answered).unwrap();
+        fixture.stream_ping(seq, DialOutcome::Answered).unwrap();
     }));
 }
 
@@ -182,7 +182,7 @@ fn silence_requires_all_helpers_and_a_pending_connection() {
         (usual, ms(500))
     );
     // The stream could not be opened because of a local limit.
-    let no_room = |fixture: &mut Fixture, seq| drop(fixture.stream_ping(seq, StreamPingOutcome::Silent));
+    let no_room = |fixture: &mut Fixture, seq| drop(fixture.stream_ping(seq, DialOutcome::Unanswered));
     assert_eq!(not_silent(no_room, [true; 3]), (usual, ms(500)));
     let lossy = |fixture: &mut Fixture, _| fixture.lose_pings(5);
     assert_eq!(not_silent(lossy, [true; 3]), (usual, ms(500)), "many recent pings were lost");
@@ -231,13 +231,11 @@ fn helper_reports_silence_only_without_a_connection() {
     );
     fixture.detector.doubt(1);
     assert_eq!(helpers_respond(&mut fixture, false), nack(), "the helper is unhealthy");
-    fixture.detector.doubt(-1);
-    let mut released = member(1);
-    released.versions.protocol.max = 2;
-    fixture.put(released);
-    assert_eq!(
-        helpers_respond(&mut fixture, false),
-        nack(),
-        "protocol version 2 does not support the report"
-    );
+}
+
+#[test]
+fn helper_reports_no_silence_on_hashicorps_wire() {
+    let config = Config { wire: Wire::HashiCorp, probe_interval: Duration::ZERO, ..Config::lan() };
+    let mut fixture = Fixture::with(2, config);
+    assert_eq!(helpers_respond(&mut fixture, false), [Message::Nack(Nack { seq: 70 })]);
 }

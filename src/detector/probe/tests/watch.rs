@@ -110,7 +110,7 @@ fn exit(fixture: &Fixture) -> Option<Exit> {
 #[test]
 fn close_is_forgotten_when_the_member_answers() {
     let (mut fixture, seq) = closed(1, true, DIRECT);
-    let actions = fixture.stream_ping(seq, StreamPingOutcome::Answered).unwrap();
+    let actions = fixture.stream_ping(seq, DialOutcome::Answered).unwrap();
     assert_eq!((actions.len(), exit(&fixture), fixture.detector.due()), (0, None, None));
 }
 
@@ -124,7 +124,7 @@ fn close_is_forgotten_after_three_probe_intervals() {
 #[test]
 fn node_without_helpers_repeats_its_ping_and_accepts_any_ack() {
     let (mut fixture, seq) = closed(1, true, DIRECT);
-    fixture.stream_ping(seq, StreamPingOutcome::Refused).unwrap();
+    fixture.stream_ping(seq, DialOutcome::Refused).unwrap();
     let repeated = pings(&fixture.step())[0].seq;
     assert_ne!(repeated, seq);
     assert_eq!(fixture.ack(repeated), Ok(None));
@@ -132,13 +132,12 @@ fn node_without_helpers_repeats_its_ping_and_accepts_any_ack() {
 }
 
 #[test]
-fn only_a_successor_with_version_4_is_watched() {
-    let mut fixture = Fixture::new(1);
-    assert_eq!(fixture.detector.watched(&fixture.view).unwrap().id, id("m1"));
-    let mut released = member(1);
-    released.versions.protocol.max = 3;
-    fixture.put(released);
-    assert!(fixture.detector.watched(&fixture.view).is_none());
+fn successor_is_watched_only_on_the_native_wire() {
+    let mut native = Fixture::new(1);
+    assert_eq!(native.detector.watched(&native.view).unwrap().id, id("m1"));
+
+    let mut hashicorp = Fixture::with(1, Config { wire: Wire::HashiCorp, ..Config::lan() });
+    assert!(hashicorp.detector.watched(&hashicorp.view).is_none());
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::*;
+use crate::sync::lww_map::eviction::Cutoffs;
 
 /// The latest time and value of each key, without any index or cached sum.
 #[derive(Default)]
@@ -63,12 +64,12 @@ fn all_pages(map: &LwwMap, since: u64, other: &Digest, max_page_size: usize) -> 
     let mut writes = Vec::new();
     let mut after: Option<Vec<u8>> = None;
     loop {
-        let page = map.page_since(since, other, after.as_deref(), max_page_size);
+        let page = map.page_within(since, Cutoffs::default(), other, after.as_deref(), max_page_size);
         writes.extend(page.writes);
         if page.next.is_none() {
             return writes;
         }
-        assert!(page.next > after, "release 0.1.2 requires an increasing cursor");
+        assert!(page.next > after, "a transfer requires an increasing cursor");
         after = page.next;
     }
 }
@@ -130,10 +131,10 @@ fn assert_matches(map: &LwwMap, model: &Model, empty: &LwwMap, since: u64) {
     merge_all(&mut rebuilt, writes);
     assert_eq!(map.memory(), rebuilt.memory(), "the estimate does not depend on history");
 
-    let digest = map.digest_since(since, usize::MAX);
+    let digest = map.digest_within(since, Cutoffs::default(), usize::MAX);
     assert_eq!(digest, model.digest(since, digest.0.len()));
     assert_eq!(digest, map_of(model.since(since)).digest(usize::MAX));
-    assert_eq!(map.checksum_since(since), model.digest(since, 1).0[0]);
+    assert_eq!(map.checksum_within(since, Cutoffs::default()), model.digest(since, 1).0[0]);
     assert_eq!(all_pages(map, since, &model.digest(since, BUCKETS), 100), []);
     assert!(all_pages(map, since, &Digest::default(), 100) == model.since(since));
 }
@@ -171,13 +172,14 @@ fn copies_that_expire_at_different_times_converge_on_recent_writes() {
         early.expire_writes(since, drop);
 
         let pull_since = |to: &mut LwwMap, from: &LwwMap| {
-            for write in all_pages(from, since, &to.digest_since(since, usize::MAX), 100) {
+            for write in all_pages(from, since, &to.digest_within(since, Cutoffs::default(), usize::MAX), 100)
+            {
                 assert_ne!(to.apply(write, usize::MAX), Ok(Applied::Expired), "seed {seed}");
             }
         };
         pull_since(&mut early, &late);
         pull_since(&mut late, &early);
-        assert_eq!(early.checksum(), late.checksum_since(since), "seed {seed}");
+        assert_eq!(early.checksum(), late.checksum_within(since, Cutoffs::default()), "seed {seed}");
         late.expire_writes(since, drop);
         assert_eq!(early, late, "seed {seed}");
     }

@@ -154,7 +154,8 @@ fn wrong_clock_expires_nothing_on_other_holders_and_heals_when_it_is_corrected()
     type Step = fn(&WallClock, Duration);
     let (forwards, backwards): (Step, Step) = (WallClock::step_forwards, WallClock::step_backwards);
     for (wrong, correct) in [(forwards, backwards), (backwards, forwards)] {
-        with_cluster(3, Config::lan(), 1, async |mut world| {
+        Log::of(async |log| {
+            let mut world = World::cluster(3, Config::lan(), 1).await;
             let right = open_with(&world.nodes[0], ttl(1000)).await;
             right.insert(1, 1).unwrap();
             let (node, clock) = with_clock(&mut world, |clock| wrong(clock, YEAR)).await;
@@ -166,6 +167,7 @@ fn wrong_clock_expires_nothing_on_other_holders_and_heals_when_it_is_corrected()
             sleep(secs(100)).await;
             assert_eq!((right.len(), late.len(), map.len()), (2, 2, 0));
             assert_eq!(map_metrics(&world.nodes[0]).differing_holders, ["n001".into()]);
+            assert!(!log.with("have differed for over a minute").is_empty());
 
             correct(&clock, YEAR);
             soon(&world, secs(60), || map.len() == 2 && map.sync_state().is_synced()).await;
@@ -173,36 +175,95 @@ fn wrong_clock_expires_nothing_on_other_holders_and_heals_when_it_is_corrected()
     }
 }
 
+// The mock's copies of the replicator's messages, which are private.
+
 #[derive(actix::Message, PeerMessage, Serialize, Deserialize)]
-#[rtype(result = "Pulled")]
-#[peer_message(kind = "memberlist.pull/1")]
-struct Pull {
+#[rtype(result = "Option<Greeting>")]
+#[peer_message(kind = "memberlist.map.greet/1")]
+struct Greet {
     name: String,
-    types: Vec<u8>,
-    digest: Digest,
-    after: Option<Vec<u8>>,
+    from: Instance,
+    profile: Profile,
+    wants_holders: bool,
 }
 
 #[derive(Serialize, Deserialize)]
-enum Pulled {
-    Page(u32, Page),
-    Unknown,
-    OtherTypes(u32, String),
+struct Greeting {
+    profile: Profile,
+    checksum: u64,
+    holders: Vec<Instance>,
 }
 
-/// Adds a member that answers each pull with a page, after a delay.
+#[derive(Serialize, Deserialize)]
+struct Instance {
+    name: String,
+    run: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Profile {
+    opening: u64,
+    types: Vec<u8>,
+    fingerprint: u32,
+    ttl: Option<u64>,
+    max_message: u64,
+    clock: u64,
+    expired_before: u64,
+    history: History,
+    is_open: bool,
+    is_synced: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+struct History {
+    origin: u64,
+    gap: Option<Gap>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Gap {
+    last_sync: u64,
+    provisional_before: u64,
+}
+
+#[derive(actix::Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "Option<Fetched>")]
+#[peer_message(kind = "memberlist.map.fetch/1")]
+struct Fetch {
+    name: String,
+    opening: u64,
+    since: u64,
+    gap: Option<Gap>,
+    digest: Digest,
+    after: Option<Vec<u8>>,
+    max_message: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Fetched {
+    page: Page,
+    oversized: u16,
+}
+
+/// Adds a holder that responds to each fetch with a page, after a delay. Its copy always differs, and its clock is
+/// ahead by `clock_offset`.
 async fn add_mock(
     world: &mut World,
+    clock_offset: Duration,
     delay: Duration,
     page: impl Fn() -> Page + Clone + Send + Sync + 'static,
 ) {
-    let handler = handler_fn(async move |_: Pull| {
+    let on_greet = handler_fn(async move |Greet { mut profile, .. }| {
+        profile.clock += clock_offset.as_micros() as u64;
+        Some(Greeting { profile, checksum: u64::MAX, holders: Vec::new() })
+    });
+    let on_fetch = handler_fn(async move |_: Fetch| {
         if !delay.is_zero() {
             sleep(delay).await;
         }
-        Pulled::Page(0, page())
+        Some(Fetched { page: page(), oversized: 0 })
     });
-    world.add(world.builder(world.nodes.len()).of_version_1().serve(handler).seeds(seed(0))).await;
+    world.add(world.builder(world.nodes.len()).serve(on_greet).serve(on_fetch).seeds(seed(0))).await;
     world.all_see(world.nodes.len(), secs(10)).await;
 }
 
@@ -214,7 +275,7 @@ fn writes_of_a_peer_follow_the_rules_for_size_and_time() {
         let empty = LwwMap::default();
         let writes =
             vec![empty.write(&[1], Some(&[9]), u64::MAX), empty.write(&[2], Some(&vec![0; 2 << 20]), 1)];
-        add_mock(&mut world, Duration::ZERO, move || Page { writes: writes.clone(), next: None }).await;
+        add_mock(&mut world, YEAR, Duration::ZERO, move || Page { writes: writes.clone(), next: None }).await;
         soon(&world, REPLICATION_TIMEOUT, || world.nodes[0].metrics().dropped["deferred_write"] > 0).await;
         assert_eq!((map.len(), map.get(&1)), (1, Some(1)));
         map.remove(&1).unwrap();
@@ -235,9 +296,8 @@ fn endless_pages_are_abandoned_and_do_not_block_other_holders() {
                 writes: Vec::new(),
                 next: Some(pages.fetch_add(1, Relaxed).to_be_bytes().into()),
             };
-            add_mock(&mut world, delay, page).await;
+            add_mock(&mut world, Duration::ZERO, delay, page).await;
             world.network.partition(&[addr(0)], &[addr(1)]);
-            // These writes are too large for a broadcast that the third member could relay.
             (0..200).for_each(|key| maps[1].insert(key, key).unwrap());
             sleep(secs(70)).await;
             assert!(

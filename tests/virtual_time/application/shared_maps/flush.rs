@@ -5,12 +5,11 @@ use actix_memberlist::network::memory::Link;
 use actix_memberlist::shared_values::MissingReason;
 use actix_memberlist::{Config, MapEvent, MapOptions};
 use futures_util::FutureExt;
-use memberlist_tests::log::Log;
 use memberlist_tests::members::with_cluster;
-use memberlist_tests::{World, addr, ms, secs};
+use memberlist_tests::{addr, ms, secs};
 use tokio::time::{Instant, sleep};
 
-use super::{REPLICATION_TIMEOUT, join, map_metrics, open_all, open_with, soon, ttl};
+use super::{REPLICATION_TIMEOUT, join, open_all, open_with, soon, ttl};
 
 #[test]
 fn lookup_after_a_flush_never_misses_even_on_a_holder_that_has_just_opened() {
@@ -62,27 +61,6 @@ fn flush_does_not_wait_for_an_unreachable_holder() {
 }
 
 #[test]
-fn write_that_a_full_holder_of_an_earlier_release_drops_is_missing_until_it_has_capacity() {
-    Log::of(async |log| {
-        let mut world = World::cluster(4, Config::lan(), 1).await;
-        world.add(world.builder(1).max_wire_version(4).seeds(addr(0))).await;
-        let large = open_with(&world.nodes[0], ttl(200)).await;
-        let small = open_with(&world.nodes[1], ttl(200).max_bytes(10_000)).await;
-        (0..1000).for_each(|key| large.insert(key, key).unwrap());
-        assert_eq!(large.flush(secs(5)).await.missing, [(world.id(1), MissingReason::Full)]);
-        sleep(secs(100)).await;
-        large.insert(1000, 0).unwrap();
-        assert_eq!(large.flush(secs(5)).await.missing, [(world.id(1), MissingReason::Full)]);
-        assert_eq!(map_metrics(&world.nodes[0]).differing_holders, ["n001".into()]);
-        assert!(!log.with("have differed for over a minute").is_empty());
-
-        sleep(secs(140)).await;
-        assert!(large.flush(secs(5)).await.is_complete() && small.contains_key(&1000));
-        assert!(world.nodes.iter().all(|node| map_metrics(node).differing_holders.is_empty()));
-    });
-}
-
-#[test]
 fn write_that_expires_on_its_way_to_a_holder_is_missing() {
     with_cluster(7, Config::lan(), 2, async |world| {
         let long = open_with(&world.nodes[0], ttl(60)).await;
@@ -95,14 +73,11 @@ fn write_that_expires_on_its_way_to_a_holder_is_missing() {
 
 #[test]
 fn holder_without_tcp_does_not_delay_the_others() {
-    // With a member of an earlier release, writes are broadcast.
-    for has_old_member in [false, true] {
-        with_cluster(5, Config::lan(), 3, async |mut world| {
+    // With 34 holders, writes are broadcast until that holder has filled the queue of large broadcasts.
+    for holders in [3, 34] {
+        let config = Config { peer_queue_bytes: 200_000, ..Config::lan() };
+        with_cluster(5, config, holders, async |world| {
             let mut maps = Vec::new();
-            if has_old_member {
-                world.add(world.builder(3).of_version_1().seeds(addr(0))).await;
-                world.all_see(4, secs(10)).await;
-            }
             for node in &world.nodes {
                 maps.push(
                     node.shared_map_with::<u32, (u32, String)>("map", MapOptions::new()).await.unwrap(),
@@ -110,14 +85,12 @@ fn holder_without_tcp_does_not_delay_the_others() {
             }
             sleep(secs(40)).await;
             world.nodes[2].faults().pause(&Everyone).unwrap();
-            for n in 0..150 {
-                maps[0].insert(n % 10, (n, "x".repeat(300_000))).unwrap();
+            for n in 0..60 {
+                maps[0].insert(n % 10, (n, "x".repeat(10_000))).unwrap();
                 sleep(ms(100)).await;
-                for healthy in maps.iter().skip(1).step_by(2).filter(|_| n >= 9) {
-                    assert!(
-                        healthy.get(&((n - 9) % 10)).is_some_and(|(written, _)| written == n - 9),
-                        "write {n}"
-                    );
+                if n >= 9 {
+                    let written = maps[1].get(&((n - 9) % 10)).map(|(written, _)| written);
+                    assert_eq!(written, Some(n - 9), "{holders} holders");
                 }
             }
         });

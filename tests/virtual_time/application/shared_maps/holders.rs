@@ -4,7 +4,7 @@ use actix_memberlist::shared_values::SyncState;
 use actix_memberlist::{Cluster, Config, Json, MapOptions, ShareError};
 use memberlist_tests::log::Log;
 use memberlist_tests::members::with_cluster;
-use memberlist_tests::{World, addr, ms, paused, secs, seed};
+use memberlist_tests::{World, addr, paused, secs, seed};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
@@ -212,21 +212,4 @@ fn successor_with_lower_limits_confirms_only_the_entries_that_fit() {
             assert_eq!(world.nodes[0].leave(secs(30)).await.unwrap().lost_maps.is_empty(), has_all);
         });
     }
-}
-
-#[test]
-fn members_of_an_earlier_wire_version_fill_confirm_and_take_over() {
-    with_cluster(8, Config::lan(), 1, async |mut world| {
-        let first = open_with(&world.nodes[0], MapOptions::new()).await;
-        first.insert(1, 1).unwrap();
-        world.add(world.builder(1).of_version_1().seeds(seed(0))).await;
-        let old = open_with(&world.nodes[1], MapOptions::new()).await;
-        soon(&world, REPLICATION_TIMEOUT, || map_metrics(&world.nodes[0]).holders == 1).await;
-        old.insert(2, 2).unwrap();
-        sleep(ms(100)).await;
-        first.insert(3, 3).unwrap();
-        assert_eq!(first.flush(secs(1)).await.confirmed, [world.id(1)]);
-        assert_eq!((first.len(), old.len()), (3, 3));
-        assert!(world.nodes[0].leave(secs(5)).await.unwrap().lost_maps.is_empty());
-    });
 }

@@ -208,7 +208,7 @@ fn write_survives_if_the_holder_that_missed_it_starts_first_and_runs_alone() {
 }
 
 #[test]
-fn empty_holder_of_an_earlier_release_does_not_erase_an_old_file() {
+fn holder_that_started_empty_does_not_erase_an_old_file() {
     paused(async {
         let (world, disk) = (new_world(), MemoryStore::new());
         let (node, map) = start(&world, 0, &[], in_file(&disk)).await;
@@ -216,11 +216,11 @@ fn empty_holder_of_an_earlier_release_does_not_erase_an_old_file() {
         node.leave(secs(5)).await.unwrap();
         node.shutdown().await;
         sleep(secs(2 * RETENTION)).await;
-        let old = world.builder(1).of_version_1().start().await.unwrap();
-        let on_old = open_with(&old, MapOptions::new()).await;
-        on_old.insert(2, 2).unwrap();
+        let other = world.builder(1).start().await.unwrap();
+        let on_other = open_with(&other, MapOptions::new()).await;
+        on_other.insert(2, 2).unwrap();
         // The timestamp of a default does not prove that this holder is old.
-        on_old.insert_default(3, 3).unwrap();
+        on_other.insert_default(3, 3).unwrap();
         let (_node, map) = start(&world, 0, &[1], in_file(&disk)).await;
         sleep(secs(60)).await;
         assert_eq!(map.to_vec(), [(1, 1), (2, 2), (3, 3)]);

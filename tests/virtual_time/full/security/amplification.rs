@@ -19,6 +19,7 @@ use memberlist_tests::{World, addr, ms, paused, secs};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
+use super::lying_peer::HAS_SCHEMA;
 use super::lying_peer::hello;
 use super::streams::{at, framed, head, joiner, silent, source, start};
 
@@ -270,7 +271,12 @@ fn stream_response_to_an_unknown_peer_is_no_longer_than_the_request() {
         let upload = |to: &NodeId| {
             let address = PayloadAddress::Direct { from: nobody.clone(), to: to.clone() };
             let address = memberlist_protocol::wire::native::encode_address(&address);
-            [head(StreamKind::Upload), framed(&[&address[..], &[1, b'k']].concat())].concat()
+            [
+                head(StreamKind::Upload),
+                framed(&[&address[..], &[1 | HAS_SCHEMA, b'k']].concat()),
+                framed(b"?"),
+            ]
+            .concat()
         };
         let later = |len| vec![0xB5; len];
         let exchange = [head(StreamKind::PushPull), framed(&joiner(1))].concat();

@@ -13,7 +13,7 @@ use actix_memberlist::{Cluster, Config, MemberState, NodeId, PeerMessage};
 use allocation_counter::measure;
 use memberlist_protocol::link::{Carrier, Hello, Lane, Limits, SentRange};
 use memberlist_protocol::membership::Member;
-use memberlist_protocol::wire::link::{AnswerKind, FlowControl, Frame, MessageKind, TypeFrame};
+use memberlist_protocol::wire::link::{AnswerKind, DeliveryMode, FlowControl, Frame, TypeFrame};
 use memberlist_protocol::wire::message::{Alive, Dead, Message as WireMessage, Receipt};
 use memberlist_protocol::wire::stream::StreamKind;
 use memberlist_protocol::wire::{link as frames, native as codec};
@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::lying_peer::{
     AttackScenario, Fetch, MIB, Note, Plant, RUN, TestHandler, Tree, WAIT_TIMEOUT, encode_frame, hello,
-    in_both, in_both_within, note, payload, tell,
+    in_both, in_both_within, message, note, payload, tell,
 };
 use super::streams::framed;
 
@@ -98,13 +98,11 @@ fn malformed_frame_closes_only_its_connection() {
 fn invalid_messages_are_refused_individually_and_duplicates_are_dropped() {
     in_both(|mut scenario| async move {
         let mut line = scenario.link(Carrier::Main).await;
-        let what = MessageKind::Broadcast;
-        let broadcast = Frame::Message { lane: Lane::Ordered, number: 3, what, payload: &[] };
         let lies = [
             (note(0, 1), None),
             (tell(Lane::Ordered, 1, "nobody/1", b"x"), Some("no_handler")),
             (tell(Lane::Ordered, 2, Note::KIND, b"\xff\xff"), Some("undecodable")),
-            (encode_frame(&broadcast, b"x"), Some("undecodable")),
+            (message(Lane::Ordered, 3, DeliveryMode::Broadcast, "", b"x"), Some("undecodable")),
             // Replay messages that were already received.
             (note(0, 1), Some("replayed")),
             (note(0, 2), Some("replayed")),
@@ -396,11 +394,9 @@ fn unread_responses_use_bounded_memory() {
     in_both_within(136 * MIB, |mut scenario| async move {
         let mut line = scenario.link(Carrier::Main).await;
         let before = scenario.dropped("answer_lost");
-        let ask = |number| {
-            let what = MessageKind::Ask(Fetch::KIND, 60_000);
-            let frame = Frame::Message { lane: Lane::Ordered, number, what, payload: &[] };
-            encode_frame(&frame, &payload(&Fetch(100_000)))
-        };
+        let no_deadline = DeliveryMode::Request(u64::MAX);
+        let ask =
+            |number| message(Lane::Ordered, number, no_deadline, Fetch::KIND, &payload(&Fetch(100_000)));
         for number in 0..2000 {
             line.write(&ask(number)).await.unwrap();
             sleep(ms(1)).await;

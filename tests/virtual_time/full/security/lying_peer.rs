@@ -23,7 +23,7 @@ use futures_util::StreamExt;
 use memberlist_protocol::link::{Answer, Carrier, Hello, Lane, Limits, ReceivedRange, SentRange, Welcome};
 use memberlist_protocol::membership::Member;
 use memberlist_protocol::wire::encryption::{KeyShare, Opening, SEAL_HEAD, StreamEnd};
-use memberlist_protocol::wire::link::{ClockFrame, Frame, MessageKind};
+use memberlist_protocol::wire::link::{DeliveryMode, Frame, MessageFrame};
 use memberlist_protocol::wire::message::{Alive, PayloadAddress, Receipt, Remembered};
 use memberlist_protocol::wire::packet::{Labels, PacketCodec, StreamPreamble};
 use memberlist_protocol::wire::state::State;
@@ -254,7 +254,7 @@ pub(super) fn encode_frame(frame: &Frame<'_>, payload: &[u8]) -> Vec<u8> {
 pub(super) fn encode_welcome(lanes: Vec<ReceivedRange>) -> Vec<u8> {
     let welcome = Welcome { lanes, limits: Limits::of(&config()) };
     let mut bytes = framed(&codec::encode_welcome(&Ok(welcome)));
-    ClockFrame::Now(5000).begin(0, &mut bytes);
+    frames::begin(&Frame::Clock(5000), 0, &mut bytes);
     bytes
 }
 
@@ -461,7 +461,7 @@ impl AttackScenario {
         let answer = codec::decode_welcome(&line.frame().await.unwrap()).unwrap();
         if answer.is_ok() {
             let clock = line.frame().await.unwrap();
-            assert!(matches!(ClockFrame::read(&clock), Some(Ok(ClockFrame::Now(_)))));
+            assert!(matches!(frames::read(&clock), Ok(Frame::Clock(_))));
         }
         (line, answer)
     }
@@ -569,11 +569,16 @@ pub(super) fn in_both_within<F: Future<Output = ()>>(max_bytes: u64, test: impl 
     assert!(memory.bytes_max <= max_bytes, "{memory:?}");
 }
 
-/// Encodes the first frame of an upload from the malicious member to the node.
+/// The flag in the length of an upload's KIND.
+pub(super) const HAS_SCHEMA: u8 = 0x80;
+
+/// Encodes the head and the schema of an upload from the malicious member to the node. The schema is unreadable, so
+/// the node accepts any type.
 pub(super) fn upload(scenario: &AttackScenario, kind: &str, head: &impl Serialize) -> Vec<u8> {
     let address =
         codec::encode_address(&PayloadAddress::Direct { from: scenario.id.clone(), to: scenario.node_id() });
-    framed(&[&address[..], &[kind.len() as u8], kind.as_bytes(), &payload(head)].concat())
+    let head = [&address[..], &[kind.len() as u8 | HAS_SCHEMA], kind.as_bytes(), &payload(head)].concat();
+    [framed(&head), framed(b"?")].concat()
 }
 
 /// Begins an upload, and returns the node's receipt.
@@ -592,5 +597,13 @@ pub(super) fn note(number: u64, value: u64) -> Vec<u8> {
 
 /// Encodes a message that expects no response.
 pub(super) fn tell(lane: Lane, number: u64, kind: &str, payload: &[u8]) -> Vec<u8> {
-    encode_frame(&Frame::Message { lane, number, what: MessageKind::Tell(kind), payload: &[] }, payload)
+    message(lane, number, DeliveryMode::OneWay, kind, payload)
+}
+
+/// Encodes a message of any mode.
+pub(super) fn message(lane: Lane, number: u64, mode: DeliveryMode, kind: &str, payload: &[u8]) -> Vec<u8> {
+    let mut out = Vec::new();
+    MessageFrame { lane, number, mode, name: kind.as_bytes(), payload }.begin(payload.len(), &mut out);
+    out.extend_from_slice(payload);
+    out
 }

@@ -3,16 +3,19 @@
 
 use actix_memberlist::PeerMessage;
 use memberlist_protocol::link::{Carrier, Lane};
-use memberlist_protocol::wire::link::{self as frames, Frame, MessageKind};
+use memberlist_protocol::wire::link::{self as frames, DeliveryMode, Frame};
 use memberlist_protocol::wire::message::Receipt;
 use memberlist_tests::ms;
 use tokio::time::{sleep, timeout};
 
-use super::lying_peer::{Line, Note, encode_frame, in_both, note, payload, tell};
+use super::lying_peer::{Line, Note, in_both, message, note, payload, tell};
 
-fn request(number: u64, timeout_ms: u32) -> Vec<u8> {
-    let what = MessageKind::Ask(Note::KIND, timeout_ms);
-    encode_frame(&Frame::Message { lane: Lane::Ordered, number, what, payload: &[] }, &payload(&Note(number)))
+/// Deadlines on the node's clock.
+const EXPIRED: u64 = 0;
+const NEVER: u64 = u64::MAX;
+
+fn request(number: u64, deadline: u64) -> Vec<u8> {
+    message(Lane::Ordered, number, DeliveryMode::Request(deadline), Note::KIND, &payload(&Note(number)))
 }
 
 /// Reads until the node is silent. Returns the refused messages, and the numbers of the requests that got a response.
@@ -58,7 +61,8 @@ fn each_message_of_one_read_has_its_own_receipt() {
 fn each_request_of_one_read_has_its_own_deadline() {
     in_both(|mut scenario| async move {
         let mut line = scenario.link(Carrier::Main).await;
-        let frames = [request(0, 0), request(1, 1000), request(2, 0), note(3, 3), request(4, 1000)];
+        let frames =
+            [request(0, EXPIRED), request(1, NEVER), request(2, EXPIRED), note(3, 3), request(4, NEVER)];
         line.write(&frames.concat()).await.unwrap();
 
         assert_eq!(outcomes(&mut line).await, (Vec::new(), vec![1, 4]));

@@ -8,7 +8,9 @@ use memberlist_protocol::wire::stream::StreamKind;
 use memberlist_tests::{ms, secs};
 use tokio::time::{sleep, timeout};
 
-use super::lying_peer::{AttackScenario, Fetch, MIB, Store, begin, in_both, in_both_within, upload};
+use super::lying_peer::{
+    AttackScenario, Fetch, HAS_SCHEMA, MIB, Store, begin, in_both, in_both_within, upload,
+};
 use super::streams::framed;
 
 /// The attacks run against the same node, so that the memory limit also covers what they leave behind.
@@ -44,7 +46,8 @@ async fn send_malformed_heads(scenario: &mut AttackScenario) {
         ("a length of 2^32 - 1", vec![0xff; 100], "too_long"),
         ("no KIND", framed(&address), "truncated"),
         ("a KIND that is cut", framed(&[&address[..], &[200, 1]].concat()), "truncated"),
-        ("a KIND that is no text", framed(&[&address[..], &[2, 0xff, 0xff]].concat()), "name"),
+        ("a KIND that is no text", framed(&[&address[..], &[2 | HAS_SCHEMA, 0xff, 0xff]].concat()), "name"),
+        ("no schema", framed(&[&address[..], &[1, 65]].concat()), "flags"),
         ("a broadcast", framed(&[&broadcast[..], &[1, 65]].concat()), "kind"),
         ("nothing", framed(&[]), "truncated"),
     ] {

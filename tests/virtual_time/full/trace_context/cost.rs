@@ -1,4 +1,4 @@
-//! The cost of tracing when it is off, and compatibility with older peers.
+//! The cost of tracing when it is off.
 
 use actix_memberlist::testing::memory::Tap;
 use actix_memberlist::{IncomingTrace, handler_fn};
@@ -29,16 +29,16 @@ enum Tracing {
     InsideOfTrace,
 }
 
-/// Sends `count` requests with `len` bytes to a peer of the given wire version.
-fn ask_repeatedly(tracing: Tracing, version: u8, count: usize, len: usize, tap: Option<Tap>) {
+/// Sends `count` requests with `len` bytes to a peer.
+fn ask_repeatedly(tracing: Tracing, count: usize, len: usize, tap: Option<Tap>) {
     paused(async {
         let mut world = World::new(1, silent()).unrecorded();
         if let Some(tap) = tap {
             world.network.tap(tap);
         }
 
-        for (i, version) in [(0, 4), (1, version)] {
-            let builder = world.builder(i).max_wire_version(version);
+        for i in 0..2 {
+            let builder = world.builder(i);
             let builder = match tracing {
                 Tracing::NoHook => builder,
                 Tracing::OutsideOfTrace => builder.trace_hook(Fixed(None)),
@@ -58,9 +58,9 @@ fn ask_repeatedly(tracing: Tracing, version: u8, count: usize, len: usize, tap: 
 }
 
 /// Returns the bytes that the sender writes to its connections for ten requests.
-fn sent_bytes(tracing: Tracing, version: u8, len: usize) -> Vec<u8> {
+fn sent_bytes(tracing: Tracing, len: usize) -> Vec<u8> {
     let tap = Tap::default();
-    ask_repeatedly(tracing, version, 10, len, Some(tap.clone()));
+    ask_repeatedly(tracing, 10, len, Some(tap.clone()));
     tap.streams().iter().filter(|stream| stream.to == addr(1)).flat_map(|stream| stream.of(true)).collect()
 }
 
@@ -70,20 +70,15 @@ fn count_contexts(bytes: &[u8]) -> usize {
 
 #[test]
 fn only_traced_messages_have_extra_bytes() {
-    let plain = sent_bytes(Tracing::NoHook, 4, 0).len();
-    assert_eq!(sent_bytes(Tracing::OutsideOfTrace, 4, 0).len(), plain);
-    assert_eq!(sent_bytes(Tracing::InsideOfTrace, 4, 0).len(), plain + 10 * FRAME_LEN);
+    let plain = sent_bytes(Tracing::NoHook, 0).len();
+    assert_eq!(sent_bytes(Tracing::OutsideOfTrace, 0).len(), plain);
+    assert_eq!(sent_bytes(Tracing::InsideOfTrace, 0).len(), plain + 10 * FRAME_LEN);
 }
 
 #[test]
-fn released_wire_versions_receive_no_context() {
+fn each_traced_message_has_one_context_on_either_connection() {
     for len in [0, LARGE] {
-        assert_eq!(count_contexts(&sent_bytes(Tracing::InsideOfTrace, 4, len)), 10);
-        for version in 1..=3 {
-            let sent = sent_bytes(Tracing::InsideOfTrace, version, len);
-            assert_eq!(count_contexts(&sent), 0, "version {version}");
-            assert_eq!(sent.len(), sent_bytes(Tracing::NoHook, version, len).len(), "version {version}");
-        }
+        assert_eq!(count_contexts(&sent_bytes(Tracing::InsideOfTrace, len)), 10);
     }
 }
 
@@ -91,7 +86,7 @@ fn released_wire_versions_receive_no_context() {
 fn only_traced_messages_have_extra_allocations() {
     let per_request = |tracing| {
         let total =
-            |count| allocation_counter::measure(|| ask_repeatedly(tracing, 4, count, 0, None)).count_total;
+            |count| allocation_counter::measure(|| ask_repeatedly(tracing, count, 0, None)).count_total;
         // The first run initializes caches. Subtracting the other two runs excludes node startup.
         let [_, short, long] = [1, 100, 1100].map(total);
         (long - short) as f64 / 1000.0

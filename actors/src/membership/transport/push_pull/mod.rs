@@ -158,7 +158,7 @@ async fn build_request(node: &TransportContext, reason: PushPull) -> Result<Requ
     // Choose the member records to send.
     let mut own_state = match reason {
         // The peer already knows all or nearly all members.
-        PushPull::FollowUp { .. } | PushPull::Differences => own_record_only(&node.core, is_join),
+        PushPull::FollowUp | PushPull::Differences => own_record_only(&node.core, is_join),
         // Send the first frame without delay, because a busy seed drops slow streams.
         PushPull::Join | PushPull::Rejoin if is_alone => own_record_only(&node.core, is_join),
         _ => {
@@ -171,8 +171,7 @@ async fn build_request(node: &TransportContext, reason: PushPull) -> Result<Requ
 
     // Add either a question that limits the peer's response, or the application's states.
     match reason {
-        // This peer accepts a list of the members that this node already knows.
-        PushPull::FollowUp { lists: true } => {
+        PushPull::FollowUp if node.core.config.wire.has_partial_states() => {
             let known_members = push_pull::known(&node.core.view.borrow());
             Ok(State::asking(own_state, Question::Known(known_members), &[]))
         }

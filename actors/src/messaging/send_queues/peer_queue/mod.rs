@@ -130,8 +130,8 @@ struct LinkState {
     gave_up_at: Option<Instant>,
     /// The peer's message size limits, once known.
     limits: Option<Limits>,
-    /// The estimate of the peer's clock. `None` if the peer has not sent any clock readings.
-    clock: Option<PeerClock>,
+    /// The estimate of the peer's clock. Each handshake replaces it.
+    clock: PeerClock,
     /// The message kinds that the peer has asked this node to stop sending for now.
     pauses: Vec<Pause>,
     recent_resumes: RecentResumes,
@@ -250,7 +250,7 @@ impl Link {
             last_connection: 0,
             gave_up_at: None,
             limits: None,
-            clock: None,
+            clock: PeerClock::new(0, now()),
             pauses: Vec::new(),
             recent_resumes: RecentResumes::All,
             is_bulk_watched: false,
@@ -494,19 +494,25 @@ impl Link {
         self.lock().status.rtt = Some(rtt);
     }
 
-    /// Returns the estimate of the peer's clock, or `None` if the peer has not sent any clock readings.
-    pub(crate) fn clock(&self) -> Option<PeerClock> {
+    /// Returns the estimate of the peer's clock. A connection calls this after its handshake, which has set the clock.
+    pub(crate) fn clock(&self) -> PeerClock {
         self.lock().clock
     }
 
-    /// Updates the estimate of the peer's clock with a new reading. `round_trip` is `None` for the reading
-    /// that arrives during the handshake.
-    pub(crate) fn update_clock(&self, reading: u64, received_at: Instant, round_trip: Option<Duration>) {
+    /// Updates the estimate of the peer's clock with a new reading, and returns the estimate. `round_trip` is `None`
+    /// for the reading that arrives during the handshake.
+    pub(crate) fn update_clock(
+        &self,
+        reading: u64,
+        received_at: Instant,
+        round_trip: Option<Duration>,
+    ) -> PeerClock {
         let mut state = self.lock();
-        match (&mut state.clock, round_trip) {
-            (Some(clock), Some(round_trip)) => clock.update(reading, received_at, round_trip),
-            _ => state.clock = Some(PeerClock::new(reading, received_at)),
+        match round_trip {
+            Some(round_trip) => state.clock.update(reading, received_at, round_trip),
+            None => state.clock = PeerClock::new(reading, received_at),
         }
+        state.clock
     }
 
     /// Removes cancelled messages from the queue. Also removes requests that have expired or whose caller has

@@ -24,5 +24,5 @@ const MAX_SCHEMA_BYTES: usize = 256 << 10;
 const MAX_SEPARATE_HANDLERS: usize = MAX_SCHEMAS * 3 / 4;
 
 /// The handler number that stands for all numbered handlers without a schema of their own. Addresses always use this
-/// number, because they are often short-lived. Versions up to 0.1.5 ignore it.
+/// number, because they are often short-lived.
 const OTHER_HANDLERS: u64 = u64::MAX;

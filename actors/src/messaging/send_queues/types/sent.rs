@@ -19,8 +19,6 @@ use crate::public_types::message_type::{FindType, MessageType};
 /// The message types whose schemas have been sent to the peer on one connection.
 #[derive(Default)]
 pub(crate) struct SentTypes {
-    /// Whether the peer supports schemas.
-    is_enabled: bool,
     /// The type of the most recently sent message. It is cached because the next message usually has the same
     /// type.
     last: Option<TypeKey>,
@@ -51,19 +49,12 @@ struct DescribedType {
 }
 
 impl SentTypes {
-    pub(crate) fn new(is_enabled: bool) -> Self {
-        Self { is_enabled, ..Self::default() }
-    }
-
     /// Calls `send` with the schema of the message's type, if that schema must be sent to the peer before
     /// the message.
     #[inline]
     pub(crate) fn describe_if_needed(&mut self, message: &OutboundMessage, send: impl FnOnce(TypeFrame<'_>)) {
         let (MessageKind::Tell(handler) | MessageKind::Ask(handler, _)) = message.kind else { return };
         let Some(find_type) = message.find_type else { return };
-        if !self.is_enabled {
-            return;
-        }
 
         let key =
             TypeKey { function_address: find_type as *const () as usize, handler_number: handler.number };
