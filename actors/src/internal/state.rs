@@ -91,3 +91,13 @@ pub async fn can_connect(cluster: &Cluster, addr: SocketAddr, timeout: Duration)
 pub fn source_problems(cluster: &Cluster) -> SourceProblems {
     cluster.node().core.rewritten.problems(now())
 }
+
+/// Returns whether peers reject the node's TLS certificate, because it has expired or is not valid yet.
+#[cfg_attr(not(feature = "tls"), expect(unused_variables))]
+pub fn is_certificate_invalid(cluster: &Cluster) -> bool {
+    #[cfg(feature = "tls")]
+    if let Some(tls) = &cluster.node().tls {
+        return tls.is_certificate_invalid();
+    }
+    false
+}

@@ -17,6 +17,10 @@ const MAX_WARNING_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
 const WARNING_PERIOD_DIVISOR: u32 = 5;
 
 impl Lifetime {
+    pub(super) fn contains(self, now: Duration) -> bool {
+        (self.from..=self.until).contains(&now)
+    }
+
     /// Returns a warning if the certificate is invalid at `now` or expires soon.
     pub(super) fn warning(self, now: Duration) -> Option<String> {
         if now > self.until {
@@ -80,6 +84,13 @@ mod tests {
         assert_eq!(warning(0, DAY, 18 * HOUR), "");
         assert!(warning(0, DAY, 20 * HOUR).contains("expires in 4 h"));
         assert_eq!(warning(0, 30_000 * DAY, 20_000 * DAY), "");
+    }
+
+    #[test]
+    fn validity_includes_both_of_its_ends() {
+        let lifetime = Lifetime { from: Duration::from_secs(10), until: Duration::from_secs(20) };
+        let is_valid = [9, 10, 20, 21].map(|now| lifetime.contains(Duration::from_secs(now)));
+        assert_eq!(is_valid, [false, true, true, false]);
     }
 
     #[test]

@@ -2,10 +2,10 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use actix_memberlist::internal::{
-    JoinHealth, START_PERIOD, can_connect, is_new, join_health, source_problems,
+    JoinHealth, START_PERIOD, can_connect, is_certificate_invalid, is_new, join_health, source_problems,
 };
 use actix_memberlist::{AskError, MemberState};
 use futures_util::future::{join, join_all};
@@ -246,8 +246,7 @@ fn feature_findings(admin: &AdminState) -> Vec<Finding> {
         findings.extend(warnings::findings(&recent_warnings, has_fallen_back, &view));
     }
     if let Some(warning) = node.certificate_warning() {
-        let has_expired = metrics.certificate_expiry.is_some_and(|expiry| expiry < SystemTime::now());
-        findings.push(finding(Kind::Certificate, warning).with_effect(has_expired));
+        findings.push(finding(Kind::Certificate, warning).with_effect(is_certificate_invalid(node)));
     }
     findings
 }

@@ -30,9 +30,6 @@ pub enum JobCommandError {
     /// No reachable replica schedules a job with this name.
     #[error("no replica schedules a job named {0:?}")]
     Unknown(String),
-    /// Never returned, because every member supports the commands.
-    #[error("{0} does not support this command")]
-    OldReplica(String),
     /// Another run was in progress for the whole time that the manual run could wait.
     #[error("the job is still running after {RETRY_TIMEOUT:?}; try again when that run has ended")]
     Running,
@@ -169,7 +166,7 @@ fn may_repeat(command: Command, error: &JobCommandError) -> bool {
         JobCommandError::NoOwner | JobCommandError::Running => true,
         // The command may have taken effect, and only pausing and resuming are safe to repeat.
         JobCommandError::TimedOut(_) | JobCommandError::Unconfirmed(_) => command != Command::Run,
-        JobCommandError::Unknown(_) | JobCommandError::OldReplica(_) | JobCommandError::Stopped(_) => false,
+        JobCommandError::Unknown(_) | JobCommandError::Stopped(_) => false,
     }
 }
 

@@ -22,14 +22,6 @@ pub enum SessionError {
     /// One of the shared maps or sets that hold the store's data cannot be opened.
     #[error("cannot open the session store: {0}")]
     Open(ShareError),
-    /// Never returned, because a TTL may exceed [`SessionOptions::ttl`](super::SessionOptions::ttl).
-    #[error("the session TTL is too long: {ttl:?} (max {max:?}); raise SessionOptions::ttl")]
-    TtlTooLong {
-        /// The requested TTL.
-        ttl: Duration,
-        /// The maximum TTL that the store accepts.
-        max: Duration,
-    },
     /// The state of the session is too large.
     #[error(
         "the session is too large: {len} bytes (max {max}); store less, or raise SessionOptions::max_session_bytes"

@@ -333,6 +333,12 @@ impl Tls {
         lifetime.warning(now)
     }
 
+    /// Returns whether this node's certificate has expired, or is not valid yet.
+    pub(crate) fn is_certificate_invalid(&self) -> bool {
+        let now = Duration::from_secs(UnixTime::now().as_secs());
+        self.settings().lifetime.is_some_and(|lifetime| !lifetime.contains(now))
+    }
+
     /// Logs the certificate warning, unless it is identical to the previous warning.
     pub(crate) fn warn(&self) {
         let warning = self.warning();
