@@ -246,7 +246,7 @@ impl Snapshot {
 fn choose_peers(view: &View, previous: &[Peer], rng: &mut impl Rng) -> Vec<Peer> {
     let local = view.local();
     let is_live_peer = |member: &Member| member.state.is_present() && member.id != local.id;
-    let sample = view.roster().sample(MAX_PEERS, rng, is_live_peer);
+    let sample = view.members().sample(MAX_PEERS, rng, is_live_peer);
     let mut peers: Vec<_> = sample
         .iter()
         .map(|member| Peer { addr: member.addr, name: member.id.shared_name().clone() })

@@ -102,17 +102,6 @@ impl AdmissionControl {
             && self.expiries.get(&alive.id).is_some_and(|expiry| expiry > now)
     }
 
-    /// Alias for [`AdmissionControl::request`], kept for compatibility.
-    pub fn knock(
-        &mut self,
-        update: Remembered,
-        is_quiet: bool,
-        deadline: Instant,
-        now: Instant,
-    ) -> Admission {
-        self.request(update, is_quiet, deadline, now)
-    }
-
     /// Handles the application's decision on the admission request with the ID `number`. Returns the joining
     /// node that was waiting for this decision. Returns `None` if the request is not pending any more.
     pub fn answer(

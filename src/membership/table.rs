@@ -176,11 +176,6 @@ impl Members {
         &self.members
     }
 
-    /// Alias for [`Members::members`], kept for compatibility.
-    pub fn roster(&self) -> &MemberMap {
-        self.members()
-    }
-
     /// Returns a snapshot of the table.
     pub fn view(&self) -> View {
         View::new(self.rev, self.local.clone(), self.members.clone())

@@ -245,11 +245,6 @@ impl View {
     pub fn members(&self) -> &MemberMap {
         &self.members
     }
-
-    /// Alias for [`View::members`], kept for compatibility.
-    pub fn roster(&self) -> &MemberMap {
-        self.members()
-    }
 }
 
 #[cfg(test)]

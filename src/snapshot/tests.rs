@@ -48,7 +48,7 @@ impl Node {
     }
 
     fn lose(&mut self, i: usize, left: bool) {
-        let record = self.table.roster().get(&format!("n{i}")).unwrap();
+        let record = self.table.members().get(&format!("n{i}")).unwrap();
         let farewell = Dead::farewell(record);
         // Either a leave message, or a dead message from this node.
         let from = if left { farewell.from.clone() } else { "self".into() };

@@ -41,7 +41,7 @@ fn choose_partners(core: &Core, count: usize) -> Vec<Arc<Member>> {
     let mut shared_rng = lock(&core.shared_rng);
     let local_id = &view.local().id;
     let is_alive_peer = |member: &Member| member.state == MemberState::Alive && member.id != *local_id;
-    view.roster().sample(count, &mut *shared_rng, is_alive_peer)
+    view.members().sample(count, &mut *shared_rng, is_alive_peer)
 }
 
 /// Runs a push/pull with `partner`. Returns true on success.

@@ -164,7 +164,7 @@ impl Core {
     /// Returns up to `count` random peers that are alive or suspect.
     pub(crate) fn random_peers(&self, count: usize, rng: &mut Xoshiro256PlusPlus) -> Vec<Arc<Member>> {
         let view = self.view();
-        view.roster().sample(count, rng, |member| member.state.is_present() && member.id != view.local().id)
+        view.members().sample(count, rng, |member| member.state.is_present() && member.id != view.local().id)
     }
 
     /// Returns the number of times that each broadcast is gossiped.

@@ -189,7 +189,7 @@ impl FailureDetector {
         let view = self.node.core.view.borrow();
         let mut detector = self.node.detector.borrow_mut();
 
-        let name_hash = view.roster().mark(name);
+        let name_hash = view.members().mark(name);
         detector.newcomer(name_hash, member_count, &mut *self.node.local.rng.borrow_mut());
         if let Some(member) = view.get(name) {
             detector.returned(&member.id);

@@ -58,8 +58,8 @@ impl MembershipState {
     /// Queues a peer's membership state to be merged into the local table.
     fn queue_merge(&mut self, peer_state: Box<State>, is_admitted: bool, outbound: Option<OutboundPushPull>) {
         let table_before = TableSummary {
-            member_count: self.members.roster().len(),
-            digest: self.members.roster().digest(),
+            member_count: self.members.members().len(),
+            digest: self.members.members().digest(),
             version: self.members.version(),
         };
         let admitted_peer = is_admitted.then(|| peer_state.header.from.clone());
@@ -289,12 +289,12 @@ impl NodeState {
             }
             PushPull::FollowUp => {
                 let has_found_members =
-                    self.state.borrow().members.roster().len() > table_before.member_count;
+                    self.state.borrow().members.members().len() > table_before.member_count;
                 self.on_follow_up_finished(peer.shared_name(), has_found_members, now);
             }
             PushPull::AntiEntropy | PushPull::Differences => {
                 let mut state = self.state.borrow_mut();
-                let has_found_missed_updates = state.members.roster().digest() != table_before.digest;
+                let has_found_missed_updates = state.members.members().digest() != table_before.digest;
                 if has_found_missed_updates {
                     state.schedule.anti_entropy.helped(&self.node.core.config, now);
                 }

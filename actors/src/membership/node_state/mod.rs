@@ -266,7 +266,7 @@ impl NodeState {
         let mut state = self.state.borrow_mut();
         let actions = state.members.carry_out(decision, now);
         let local_name = state.members.local().id.shared_name().clone();
-        let member_count = state.members.roster().present();
+        let member_count = state.members.members().present();
         drop(state);
 
         let has_alive_peer = actions.iter().any(|action| gossips_alive_peer(action, &local_name));
@@ -386,7 +386,7 @@ impl NodeState {
         // is encoded once here instead, to avoid encoding the tags for each packet.
         if let Message::Alive(alive) = &message
             && alive.tags.as_bytes().is_empty()
-            && let Some(record) = self.state.borrow().members.roster().get(alive.id.name())
+            && let Some(record) = self.state.borrow().members.members().get(alive.id.name())
             && Alive::of(record) == *alive
         {
             return Some(ToQueue::Record(record.clone()));

@@ -154,7 +154,7 @@ impl NodeState {
         schedule.next_catch_up = None;
 
         let config = &self.node.core.config;
-        let may_catch_up = members.roster().is_large()
+        let may_catch_up = members.members().is_large()
             && self.is_push_pull_enabled()
             && !schedule.is_learning(now)
             && !members.is_leaving();
@@ -260,13 +260,13 @@ impl NodeState {
     /// gossiped.
     pub(super) fn start_anti_entropy(&self, name: &str, now: Instant) {
         let MembershipState { members, schedule, .. } = &mut *self.state.borrow_mut();
-        let Some(partner) = members.roster().get(name) else { return };
+        let Some(partner) = members.members().get(name) else { return };
         if !self.is_push_pull_enabled() || members.is_leaving() {
             return;
         }
 
         let config = &self.node.core.config;
-        let is_allowed_by_backoff = schedule.anti_entropy.begins(config, members.roster().present(), now);
+        let is_allowed_by_backoff = schedule.anti_entropy.begins(config, members.members().present(), now);
         if !is_allowed_by_backoff {
             return;
         }

@@ -272,7 +272,7 @@ impl NodeState {
     pub(super) fn count_update_for_tests(&self, kind: &'static str, id: &NodeId) {
         self.node.core.hooks.count_update(kind, || {
             let state = self.state.borrow();
-            match state.members.roster().get(id.name()) {
+            match state.members.members().get(id.name()) {
                 None => "unknown",
                 Some(record) if record.id != *id => "another run",
                 Some(record) if record.id == state.members.local().id => "self",

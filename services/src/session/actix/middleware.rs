@@ -119,7 +119,6 @@ where
 }
 
 /// The service that a [`ClusterSessionMiddleware`] creates.
-#[doc(hidden)]
 pub struct SessionService<S, B> {
     settings: ClusterSessionMiddleware,
     application: Rc<S>,

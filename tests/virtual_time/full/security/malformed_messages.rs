@@ -412,7 +412,7 @@ fn state_machine_handles_every_decoded_message_within_its_limits() {
             }
             let local = table.local();
             assert_eq!((local.name(), local.state), ("self", MemberState::Alive), "after {round}");
-            assert!(table.roster().len() <= 64, "{} members after {round}", table.roster().len());
+            assert!(table.members().len() <= 64, "{} members after {round}", table.members().len());
         }
         assert!(taken > 1000 && refused > 1000, "{taken} taken, {refused} refused");
     }
