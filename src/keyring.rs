@@ -374,6 +374,7 @@ pub enum EncryptionMode {
 
 #[cfg(test)]
 mod tests {
+    use data_encoding::{HEXLOWER, HEXUPPER};
     use rand::rngs::Xoshiro256PlusPlus;
     use rand::{RngExt, SeedableRng};
 
@@ -397,8 +398,8 @@ mod tests {
             let bytes = vec![7; len];
             let taken = matches!(len, 16 | 24 | 32);
             assert_eq!(Key::from_bytes(&bytes).is_ok(), taken, "{len}");
-            assert_eq!(Key::from_hex(&hex::encode(&bytes)).is_ok(), taken, "{len}");
-            assert_eq!(Key::from_hex(&hex::encode(&bytes)).ok(), Key::from_bytes(&bytes).ok());
+            assert_eq!(Key::from_hex(&HEXLOWER.encode(&bytes)).is_ok(), taken, "{len}");
+            assert_eq!(Key::from_hex(&HEXLOWER.encode(&bytes)).ok(), Key::from_bytes(&bytes).ok());
         }
         assert_eq!(Key::from_hex("zz"), Err(KeyError::Hex));
         assert_eq!(Key::from_hex(&"7".repeat(33)), Err(KeyError::Hex));
@@ -436,7 +437,7 @@ mod tests {
             let bytes: Vec<u8> = (0..[16, 24, 32][rng.random_range(0..3)]).map(|_| rng.random()).collect();
             let key = Key::from_bytes(&bytes);
             assert_eq!(data_encoding::BASE64.encode(&bytes).parse(), key);
-            assert_eq!(hex::encode_upper(&bytes).parse(), key);
+            assert_eq!(HEXUPPER.encode(&bytes).parse(), key);
             let text: String = (0..rng.random_range(0..90)).map(|_| rng.random_range(' '..='é')).collect();
             let _ = text.parse::<Key>();
         }

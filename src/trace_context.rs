@@ -3,6 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
+use data_encoding::HEXLOWER;
+
 /// The flags that W3C defines: `sampled` and `random-trace-id`.
 const KNOWN_FLAGS: u8 = 0b11;
 
@@ -92,12 +94,12 @@ impl FromStr for TraceContext {
 fn hex_field<const N: usize>(field: Option<&str>, rule: &'static str) -> Result<[u8; N], TraceContextError> {
     let error = TraceContextError(rule);
     let field = field.ok_or(error)?;
-    if field.bytes().any(|digit| digit.is_ascii_uppercase()) {
+    if field.len() != 2 * N {
         return Err(error);
     }
 
     let mut bytes = [0; N];
-    hex::decode_to_slice(field, &mut bytes).map_err(|_| error)?;
+    HEXLOWER.decode_mut(field.as_bytes(), &mut bytes).map_err(|_| error)?;
     Ok(bytes)
 }
 

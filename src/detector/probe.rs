@@ -34,7 +34,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use rand::{Rng, RngExt};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use crate::config::Config;
 use crate::detector::awareness::Awareness;
@@ -418,7 +418,7 @@ impl Detector {
         };
 
         let ack = Ack { seq: ping.seq, payload: payload.clone(), digest: view.digest(now) };
-        let mut messages: SmallVec<[Message; 1]> = smallvec![Message::Ack(ack)];
+        let mut messages: SmallVec<Message, 1> = SmallVec::from([Message::Ack(ack)]);
         if let Some(notice) = self.state_notice(sender, view) {
             messages.push(notice);
         }

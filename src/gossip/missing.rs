@@ -34,7 +34,7 @@ pub struct MissingBroadcasts {
 #[derive(Debug, Default)]
 struct Missing {
     /// The members that have announced the broadcast. The list is never empty.
-    announcers: SmallVec<[NodeId; 2]>,
+    announcers: SmallVec<NodeId, 2>,
     /// Number of requests that have been sent for the broadcast.
     requests: usize,
 }

@@ -242,7 +242,8 @@ mod tests {
     #[test]
     fn keyring_file_accepts_hand_written_formats() {
         let (one, two) = (bytes(1), bytes(2));
-        let (b1, b2, h1, h2) = (BASE64.encode(&one), BASE64.encode(&two), hex::encode(one), hex::encode(two));
+        let (b1, b2, h1, h2) =
+            (BASE64.encode(&one), BASE64.encode(&two), HEXLOWER.encode(&one), HEXLOWER.encode(&two));
         let url = data_encoding::BASE64URL_NOPAD.encode(&two);
         let utf16 = |text: &str, word: fn(u16) -> [u8; 2]| -> Vec<u8> {
             format!("\u{feff}{text}").encode_utf16().flat_map(word).collect()
@@ -263,9 +264,9 @@ mod tests {
 
     #[test]
     fn keyring_file_errors_give_position_but_not_key() {
-        let (b1, h1) = (BASE64.encode(&bytes(1)), hex::encode(bytes(1)));
+        let (b1, h1) = (BASE64.encode(&bytes(1)), HEXLOWER.encode(&bytes(1)));
         let (short, shorter) = (format!("{h1}\n{}", &h1[..40]), BASE64.encode(&bytes(1)[..20]));
-        let many: Vec<_> = (0..17).map(|n| hex::encode(bytes(n))).collect();
+        let many: Vec<_> = (0..17).map(|n| HEXLOWER.encode(&bytes(n))).collect();
         let cases = [
             (String::new(), KeysError::Empty),
             (" \r\n# none\n".into(), KeysError::Empty),

@@ -167,9 +167,9 @@ impl MemberMap {
     }
 
     /// Returns the members whose names hash to the given [mark](Self::mark), sorted by name.
-    pub fn marked(&self, mark: u32) -> SmallVec<[&Arc<Member>; 1]> {
+    pub fn marked(&self, mark: u32) -> SmallVec<&Arc<Member>, 1> {
         let entries = self.page(mark).iter().filter(|entry| entry.hash == mark);
-        let mut members: SmallVec<[&Arc<Member>; 1]> =
+        let mut members: SmallVec<&Arc<Member>, 1> =
             entries.filter_map(|entry| entry.member.as_ref()).collect();
         members.sort_unstable_by_key(|member| member.name());
         members

@@ -128,7 +128,7 @@ pub struct Suspicion {
     /// The first accuser.
     accuser: Name,
     /// The other accusers, in order of arrival.
-    confirmed_by: SmallVec<[Name; 4]>,
+    confirmed_by: SmallVec<Name, 4>,
     /// Number of members that have reported conclusive evidence, including the first accuser.
     witnesses: u32,
     /// Bit set of the accusers whose connection attempt was refused by the suspect's host. Bit 0 is the first

@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rand::Rng;
-use smallvec::smallvec;
+use smallvec::SmallVec;
 
 use crate::config::Config;
 use crate::membership::tombstones::Tombstones;
@@ -351,7 +351,7 @@ impl Members {
             if let Some(record) = self.members.get(&name)
                 && record.state.is_gone()
             {
-                let changes = smallvec![Change::Reaped(record.id.clone())];
+                let changes = SmallVec::from([Change::Reaped(record.id.clone())]);
                 return Some(Decision { changes, evict: Some(name), ..Decision::default() });
             }
         }

@@ -502,7 +502,7 @@ impl Opening {
 /// `receiver`, or by 0 if any node may decrypt the packet.
 fn with_associated_data<T>(headers: &[u8], receiver: Option<u64>, use_data: impl FnOnce(&[u8]) -> T) -> T {
     // The inline capacity is enough for headers with the longest label.
-    let mut associated = SmallVec::<[u8; 320]>::from_slice(headers);
+    let mut associated = SmallVec::<u8, 320>::from(headers);
     associated.extend_from_slice(&receiver.unwrap_or(0).to_le_bytes());
     use_data(&associated)
 }

@@ -5,7 +5,7 @@
 //! instance ID that all nodes in these tests have.
 
 use bytes::Bytes;
-use hex::encode as hex;
+use data_encoding::HEXLOWER;
 
 use super::message::{Alive, Message, PayloadAddress, Receipt, Remembered, Suspect, UserBroadcast};
 use super::native;
@@ -64,7 +64,7 @@ fn golden_bytes_of_a_full_state() {
     let last = "00_0162RUN_fb2c01_0100000000000000000000000000000001fb0a1f_0601006b010076_016d_010101020403";
     let expected =
         format!("00_0161RUN_010101000000_01_05_04_00{rest}_01{rest}_02{rest}_03{rest}_{last}_75736572");
-    assert_eq!(hex(&bytes), golden(&expected));
+    assert_eq!(HEXLOWER.encode(&bytes), golden(&expected));
 
     let mut state = State::decode(bytes, "me").unwrap().unwrap();
     assert!(members.iter().all(|member| state.next_member().as_ref() == Some(member)));
@@ -85,7 +85,7 @@ fn golden_bytes_of_each_refusal() {
 
     for (refusal, expected) in all {
         let bytes = State::refuse(refusal.clone());
-        assert_eq!(hex(&bytes), golden(expected), "{refusal:?}");
+        assert_eq!(HEXLOWER.encode(&bytes), golden(expected), "{refusal:?}");
         assert_eq!(State::decode(bytes, "me"), Ok(Err(refusal)));
     }
 }
@@ -113,18 +113,22 @@ fn golden_bytes_of_each_evidence() {
     for (evidence, expected) in all {
         let message = Message::Suspect(Suspect { id: id("b"), incarnation: 3, from: "a".into(), evidence });
         let bytes = native::encoded(&message, 1400).unwrap();
-        assert_eq!(hex(&bytes), golden(&format!("04_0162RUN_03_0161_{expected}")), "{evidence:?}");
+        assert_eq!(
+            HEXLOWER.encode(&bytes),
+            golden(&format!("04_0162RUN_03_0161_{expected}")),
+            "{evidence:?}"
+        );
         assert_eq!(native::decode(&bytes), Ok(message));
     }
 }
 
 #[test]
 fn golden_bytes_that_open_a_stream_and_that_refuse_its_wire() {
-    let open = |label, kind| hex(Envelope::new(label).unwrap().open_stream(kind));
+    let open = |label, kind| HEXLOWER.encode(&Envelope::new(label).unwrap().open_stream(kind));
     assert_eq!(open("", StreamKind::PushPull), golden("b1_00_01"));
     assert_eq!(open("", StreamKind::Ping), golden("b1_00_02"));
     assert_eq!(open("x", StreamKind::PushPull), golden("b1_f40178_00_01"));
-    assert_eq!(hex(OTHER_WIRE), golden("ffffffff_b1_b1"));
+    assert_eq!(HEXLOWER.encode(&OTHER_WIRE), golden("ffffffff_b1_b1"));
 }
 
 #[test]
@@ -134,24 +138,27 @@ fn golden_bytes_of_join_flags() {
         [(false, false, "00"), (true, false, "01"), (true, true, "02"), (false, true, "03")]
     {
         let header = StateHeader { from: id("a"), versions, join, tentative, members: 3, user_len: 0 };
-        assert_eq!(hex(State::head(&header, 4)), golden(&format!("00_0161RUN_010101000000_{byte}_03_04")));
+        assert_eq!(
+            HEXLOWER.encode(&State::head(&header, 4)),
+            golden(&format!("00_0161RUN_010101000000_{byte}_03_04"))
+        );
     }
 }
 
 #[test]
 fn golden_bytes_of_application_streams() {
     let direct = native::encode_address(&PayloadAddress::Direct { from: id("a"), to: id("b") });
-    assert_eq!(hex(&direct), golden("00_0161RUN_0162RUN"));
+    assert_eq!(HEXLOWER.encode(&direct), golden("00_0161RUN_0162RUN"));
     let broadcast =
         native::encode_address(&PayloadAddress::Broadcast { origin: id("a"), id: 9, kind: "".into() });
-    assert_eq!(hex(&broadcast), golden("01_0161RUN_09_00"));
+    assert_eq!(HEXLOWER.encode(&broadcast), golden("01_0161RUN_09_00"));
     let typed =
         native::encode_address(&PayloadAddress::Broadcast { origin: id("a"), id: 9, kind: "k/1".into() });
-    assert_eq!(hex(&typed), golden("01_0161RUN_09_036b2f31"));
+    assert_eq!(HEXLOWER.encode(&typed), golden("01_0161RUN_09_036b2f31"));
     let receipts = [Receipt::Taken, Receipt::NoHandler, Receipt::Busy, Receipt::NotMe, Receipt::Undecodable];
     assert_eq!(receipts.map(native::encode_receipt), [0, 1, 2, 3, 4]);
     let open = Envelope::new("").unwrap().open_stream(StreamKind::Link);
-    assert_eq!(hex(&open), "b10003");
+    assert_eq!(HEXLOWER.encode(&open), "b10003");
 }
 
 #[test]
@@ -169,7 +176,7 @@ fn golden_bytes_of_link_handshake() {
     };
 
     let bytes = native::encode_hello(&hello);
-    assert_eq!(hex(&bytes), golden("0161RUN_0162RUN_07_00_09_08_020102_03fb2c01_04_fc70110100"));
+    assert_eq!(HEXLOWER.encode(&bytes), golden("0161RUN_0162RUN_07_00_09_08_020102_03fb2c01_04_fc70110100"));
     assert_eq!(native::decode_hello(&bytes), Ok(hello));
 }
 
@@ -181,14 +188,14 @@ fn golden_bytes_of_link_welcome() {
     let welcome = Ok(Welcome { lanes: vec![unknown, received], limits });
 
     let bytes = native::encode_welcome(&welcome);
-    assert_eq!(hex(&bytes), "00020000010509030000000000000002_05_fb2c01".replace('_', ""));
+    assert_eq!(HEXLOWER.encode(&bytes), "00020000010509030000000000000002_05_fb2c01".replace('_', ""));
     assert_eq!(native::decode_welcome(&bytes), Ok(welcome));
 }
 
 #[test]
 fn golden_bytes_of_link_refusal() {
     let refused = Err(Refusal::NotMe);
-    assert_eq!(hex(native::encode_welcome(&refused)), "010800");
+    assert_eq!(HEXLOWER.encode(&native::encode_welcome(&refused)), "010800");
     assert_eq!(native::decode_welcome(&[1, 8, 0]), Ok(refused));
 }
 
@@ -199,7 +206,7 @@ fn golden_bytes_of_relayed_broadcasts() {
     let relay = Relay { seq: 3, segment: Segment { first: 1, last: 2 }, broadcast };
     let bytes = native::encode_relay(relay.seq, relay.segment, &relay.broadcast).unwrap();
     assert_eq!(
-        hex(&bytes),
+        HEXLOWER.encode(&bytes),
         golden("0b_03000000_0100000000000000_0200000000000000_07_0161RUN_09_016b_026869")
     );
     assert_eq!(native::decode_relay(&bytes), Some(Ok(RelayMessage::Relay(relay))));
@@ -212,11 +219,11 @@ fn golden_bytes_of_broadcast_ids() {
     let expected = "_0163RUN_0161RUN_0900000000000000_00_0a00000000000000_0162RUN_0900000000000000";
 
     let (bytes, count) = native::encode_i_have(&id("c"), &ids, 1000);
-    assert_eq!((hex(&bytes), count), (golden(&format!("0c{expected}")), 3));
+    assert_eq!((HEXLOWER.encode(&bytes), count), (golden(&format!("0c{expected}")), 3));
     assert_eq!(native::decode_relay(&bytes), Some(Ok(RelayMessage::IHave(message.clone()))));
 
     let (bytes, _) = native::encode_graft(&id("c"), &ids, 1000);
-    assert_eq!(hex(&bytes), golden(&format!("0d{expected}")));
+    assert_eq!(HEXLOWER.encode(&bytes), golden(&format!("0d{expected}")));
     assert_eq!(native::decode_relay(&bytes), Some(Ok(RelayMessage::Graft(message))));
 
     // Only the IDs that fit are encoded.

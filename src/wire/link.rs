@@ -377,6 +377,8 @@ fn read_lane(rest: &mut &[u8]) -> Result<Lane, WireError> {
 
 #[cfg(test)]
 mod tests {
+    use data_encoding::HEXLOWER;
+
     use super::*;
 
     fn frames() -> Vec<Frame<'static>> {
@@ -491,7 +493,7 @@ mod tests {
         for of in [TypeFrame::Sent("k", b"ab"), TypeFrame::Served("k", b"c")] {
             of.write(&mut all);
         }
-        assert_eq!(hex::encode(all), GOLDEN);
+        assert_eq!(HEXLOWER.encode(&all), GOLDEN);
     }
 
     const GOLDEN: &str = "09000000040700000000000000\

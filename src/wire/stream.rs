@@ -73,8 +73,8 @@ impl StreamKind {
 
 impl Envelope {
     /// Returns the first bytes of an unencrypted stream of this kind.
-    pub fn open_stream(&self, kind: StreamKind) -> SmallVec<[u8; 16]> {
-        let mut preamble = SmallVec::from_slice(self.as_bytes());
+    pub fn open_stream(&self, kind: StreamKind) -> SmallVec<u8, 16> {
+        let mut preamble = SmallVec::from(self.as_bytes());
         preamble.push(kind.byte());
         preamble
     }

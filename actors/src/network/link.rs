@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rand::RngExt;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::random::SeededRng;
 
@@ -151,7 +151,7 @@ pub(super) enum SendOutcome {
 /// The datagrams that arrive when one datagram is sent over a simulated link. Each has its own delay. They
 /// may include a duplicate of the sent datagram, and a replay of an earlier datagram.
 pub(super) struct Arrivals {
-    pub(super) datagrams: SmallVec<[(Duration, Bytes); 2]>,
+    pub(super) datagrams: SmallVec<(Duration, Bytes), 2>,
     pub(super) is_duplicated: bool,
     /// True if the datagram was corrupted or truncated.
     pub(super) is_damaged: bool,
@@ -192,7 +192,7 @@ impl Link {
         let is_duplicated = random.happens(self.duplicate);
         let (payload, is_damaged) = self.damage(datagram, random);
         let copies = if is_duplicated { 2 } else { 1 };
-        let mut datagrams = smallvec![];
+        let mut datagrams = SmallVec::new();
         for _ in 0..copies {
             let delay = self.draw_delay(random);
             datagrams.push((delay, payload.clone()));

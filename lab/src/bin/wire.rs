@@ -19,6 +19,7 @@ use std::borrow::Cow;
 use std::io::{BufRead, Write};
 use std::process::ExitCode;
 
+use data_encoding::HEXLOWER;
 use lexopt::prelude::*;
 use memberlist_protocol::keyring::Key;
 use memberlist_protocol::wire::hashicorp::encryption::HashiCorpEncryption;
@@ -129,7 +130,7 @@ fn read(row: &Row) -> Result<Found, Error> {
 }
 
 fn digits(text: &str) -> Result<Vec<u8>, String> {
-    hex::decode(text).map_err(|error| error.to_string())
+    HEXLOWER.decode(text.as_bytes()).map_err(|error| error.to_string())
 }
 
 fn packet(bytes: &[u8]) -> Result<Found, Error> {

@@ -60,7 +60,7 @@ pub(super) enum Delivery {
 #[must_use = "only this future reports which nodes received the message; `drop` it if you do not need the report"]
 pub struct Published {
     /// This future is moved several times for each message, so it has inline space for only one node.
-    deliveries: SmallVec<[(NodeId, Delivery); 1]>,
+    deliveries: SmallVec<(NodeId, Delivery), 1>,
     /// The index of the delivery that is being awaited. All earlier deliveries have ended.
     current: usize,
     /// The report without the nodes that were reached. `None` while that is empty.

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use crate::gossip::Piggyback;
 use crate::membership::{Evidence, Member, NodeId};
@@ -22,7 +22,7 @@ pub enum Action {
         /// Needed because each packet is encrypted for a specific instance.
         run: u64,
         /// The messages to send.
-        messages: SmallVec<[Message; 1]>,
+        messages: SmallVec<Message, 1>,
         /// Whether membership updates may be piggybacked.
         piggyback: Piggyback,
         /// The sequence number to pass to `Detector::send_failed` if the packet cannot be sent. `None` if the
@@ -96,13 +96,19 @@ pub enum Action {
 impl Action {
     /// Creates an action that sends one message to a member.
     pub(super) fn send(to: &Member, message: Message, piggyback: Piggyback) -> Self {
-        Self::Send { to: to.addr, run: to.id.run(), messages: smallvec![message], piggyback, report: None }
+        Self::Send {
+            to: to.addr,
+            run: to.id.run(),
+            messages: SmallVec::from([message]),
+            piggyback,
+            report: None,
+        }
     }
 
     /// Creates an action that sends one message without membership updates, to a node that may not be a
     /// member.
     pub(super) fn bare_response(to: SocketAddr, run: u64, message: Message) -> Self {
-        Self::Send { to, run, messages: smallvec![message], piggyback: Piggyback::No, report: None }
+        Self::Send { to, run, messages: SmallVec::from([message]), piggyback: Piggyback::No, report: None }
     }
 
     /// Creates an action that pings a member over a stream.
@@ -112,7 +118,7 @@ impl Action {
 }
 
 /// An ordered list of actions.
-pub type Actions = SmallVec<[Action; 4]>;
+pub type Actions = SmallVec<Action, 4>;
 
 /// The reason why an application ping failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use rand::Rng;
-use smallvec::smallvec;
+use smallvec::SmallVec;
 
 use super::{Action, Actions, Detector, Expected, MAX_PENDING_PINGS, PingFailure, TooManyPings};
 use crate::gossip::Piggyback;
@@ -47,7 +47,7 @@ impl Detector {
         let send = Action::Send {
             to,
             run: NodeId::ANY_RUN,
-            messages: smallvec![Message::Ping(ping)],
+            messages: SmallVec::from([Message::Ping(ping)]),
             // The receiver may not be a member, so do not piggyback membership updates.
             piggyback: Piggyback::No,
             report: Some(seq),

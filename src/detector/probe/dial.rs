@@ -26,7 +26,7 @@
 
 use std::time::{Duration, Instant};
 
-use smallvec::smallvec;
+use smallvec::SmallVec;
 
 use super::round::{ProbePhase, ProbeRound};
 use super::{Action, Actions, Detector, Expected, ProbeDropReason, ProbeKind};
@@ -204,7 +204,7 @@ impl Detector {
         if kind == ProbeKind::Closed && outcome == DialOutcome::Closed && !round.has_redialled {
             round.has_redialled = true;
             round.is_dial_pending = true;
-            return smallvec![Action::stream_ping(round.seq, &round.target, round.deadline)];
+            return SmallVec::from([Action::stream_ping(round.seq, &round.target, round.deadline)]);
         }
 
         match finding {
@@ -231,7 +231,7 @@ impl Detector {
         let id = round.target.id.clone();
         self.member_stats.note_lost(&id);
         self.losses.note_lost();
-        smallvec![Action::UdpLost { id }]
+        SmallVec::from([Action::UdpLost { id }])
     }
 }
 

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rand::Rng;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::{Action, Actions, Detector, Expected, ProbeDropReason, member_at};
 use crate::gossip::Piggyback;
@@ -64,7 +64,7 @@ impl PendingDial {
 
 impl RelayedPing {
     /// Creates an action that sends `messages` to the peer that requested the indirect ping.
-    fn response(&self, messages: SmallVec<[Message; 1]>) -> Action {
+    fn response(&self, messages: SmallVec<Message, 1>) -> Action {
         Action::Send {
             to: self.requester,
             run: self.requester_run,
@@ -84,7 +84,7 @@ impl RelayedPing {
     /// If this node was stalled, its connection to the target may have been established during the stall. The
     /// report is then omitted.
     fn timeout_response(&self, local: &Member, can_report_unreachable: bool, now: Instant) -> Action {
-        let mut messages: SmallVec<[Message; 1]> = smallvec![self.nack()];
+        let mut messages: SmallVec<Message, 1> = SmallVec::from([self.nack()]);
 
         let is_unreachable = self.pending_dial.is_some_and(|dial| !dial.was_node_stalled(now));
         if is_unreachable && can_report_unreachable {
@@ -167,7 +167,7 @@ impl RelayedPings {
     pub(super) fn on_ack(&mut self, seq: u32) -> Option<Action> {
         let relay = self.end(seq)?;
         let ack = Ack::empty(relay.requester_seq);
-        Some(relay.response(smallvec![Message::Ack(ack)]))
+        Some(relay.response(SmallVec::from([Message::Ack(ack)])))
     }
 
     /// Handles a refused connection to the target of a relayed ping. The returned actions send a nack and a
@@ -178,9 +178,9 @@ impl RelayedPings {
         let evidence = Evidence::Refused;
 
         let suspect = Suspect::of(target, local.id.shared_name(), evidence);
-        let response = relay.response(smallvec![relay.nack(), Message::Suspect(suspect)]);
+        let response = relay.response(SmallVec::from([relay.nack(), Message::Suspect(suspect)]));
         let accusation = Action::Accuse { id: target.id.clone(), incarnation: target.incarnation, evidence };
-        Some(smallvec![response, accusation])
+        Some(SmallVec::from([response, accusation]))
     }
 }
 

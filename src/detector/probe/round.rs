@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rand::Rng;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::late::LatePing;
 use super::{Action, Actions, Detector, Expected, ProbeKind};
@@ -49,7 +49,7 @@ pub(super) struct ProbeRound {
     pub(super) sent: Instant,
     pub(super) phase: ProbePhase,
     pub(super) deadline: Instant,
-    pub(super) helpers: SmallVec<[Helper; 4]>,
+    pub(super) helpers: SmallVec<Helper, 4>,
     /// Whether the direct ping could be sent.
     pub(super) was_ping_sent: bool,
     /// Whether dialling has shown that nothing listens on the target's port.
@@ -444,7 +444,7 @@ impl Detector {
 /// Builds the action that sends the direct ping of a round.
 fn direct_ping(seq: u32, target: &Member, local: &Member) -> Action {
     let ping = Ping { seq, target: target.id.clone(), from: local.id.clone() };
-    let mut messages: SmallVec<[Message; 1]> = smallvec![Message::Ping(ping)];
+    let mut messages: SmallVec<Message, 1> = SmallVec::from([Message::Ping(ping)]);
 
     // Lifeguard's buddy system: notify the suspect directly, so that it can refute immediately.
     if target.state == MemberState::Suspect {

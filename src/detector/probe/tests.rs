@@ -523,7 +523,7 @@ fn indirect_ping_from_unknown_sender_is_nacked_immediately() {
     let request = |from| IndirectPing { seq: 9, target: id("m2"), addr: addr(2), from: id(from) };
     for (from, at) in [("stranger", 77), ("m1", 77)] {
         let sent = fixture.indirect_ping(&request(from), at);
-        let messages = smallvec![Message::Nack(Nack { seq: 9 })];
+        let messages = SmallVec::from([Message::Nack(Nack { seq: 9 })]);
         let nack = Action::Send {
             to: addr(at),
             run: id(from).run(),

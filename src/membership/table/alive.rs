@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use rand::Rng;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::Members;
 use super::change::{Change, Decision, RateLimited, RuleResult, SuspicionChange, UpdateDropReason};
@@ -368,7 +368,7 @@ impl Members {
             return Err(UpdateDropReason::NameTaken);
         }
 
-        let changes = smallvec![Change::Conflict { kept: holder.clone(), other }];
+        let changes = SmallVec::from([Change::Conflict { kept: holder.clone(), other }]);
         let rate_limited = Some(RateLimited::Conflict(name.clone()));
         Ok(Decision { changes, rate_limited, ..Decision::default() })
     }

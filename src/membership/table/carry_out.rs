@@ -70,7 +70,7 @@ pub enum MembershipAction {
 #[derive(Clone, Debug, Default)]
 pub struct Effects {
     /// The events to publish, each with its revision.
-    pub changes: SmallVec<[(u64, Change); 2]>,
+    pub changes: SmallVec<(u64, Change), 2>,
     /// The update to broadcast. See [`MembershipAction::Broadcast`].
     pub broadcast: Option<(Name, Message)>,
     /// The message to send to one node. See [`MembershipAction::Send`].

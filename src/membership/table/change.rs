@@ -138,7 +138,7 @@ pub struct Decision {
     /// remember that message.
     pub(super) claim: Option<(Box<Alive>, Duration)>,
     /// The events to publish.
-    pub(super) changes: SmallVec<[Change; 2]>,
+    pub(super) changes: SmallVec<Change, 2>,
     /// The name of a member, and the update about it to broadcast.
     pub(super) broadcast: Option<(Name, Message)>,
     /// A message for a single node, after that node's address and instance number.
@@ -213,7 +213,7 @@ pub(super) enum SuspicionChange {
 }
 
 /// The names of the members that confirm a suspicion, each with its evidence.
-pub(super) type Confirmations = SmallVec<[(Name, Evidence); 1]>;
+pub(super) type Confirmations = SmallVec<(Name, Evidence), 1>;
 
 /// The result of a rule: a decision to apply, or the reason for dropping the message.
 pub(super) type RuleResult = Result<Decision, UpdateDropReason>;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use rand::Rng;
-use smallvec::smallvec;
+use smallvec::SmallVec;
 
 use super::Members;
 use super::change::{
@@ -82,7 +82,7 @@ impl Members {
             put: Some(member),
             suspicion: SuspicionChange::End,
             tombstone: Some((record.id.clone(), message.incarnation)),
-            changes: smallvec![change],
+            changes: SmallVec::from([change]),
             broadcast: should_broadcast.then(|| dead_broadcast(record, message)),
             ..Decision::default()
         }

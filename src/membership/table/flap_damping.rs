@@ -84,12 +84,12 @@ struct FlapRecord {
     /// Whether that death soon followed another, or was caused by too many suspicions.
     relapsed: bool,
     /// The times of the member's recent refutations, oldest first.
-    refuted: SmallVec<[Instant; 4]>,
+    refuted: SmallVec<Instant, 4>,
     probation: Option<Probation>,
     /// Whether the member has completed a probation, and is about to be readmitted.
     has_served: bool,
     /// The latest times at which a new instance replaced one that had not left.
-    restarts: SmallVec<[Instant; CRASH_LOOP_RESTARTS]>,
+    restarts: SmallVec<Instant, CRASH_LOOP_RESTARTS>,
 }
 
 impl FlapRecord {

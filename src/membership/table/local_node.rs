@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use rand::Rng;
-use smallvec::smallvec;
+use smallvec::SmallVec;
 
 use super::Members;
 use super::change::{Change, Decision, RateLimited, RuleResult, UpdateDropReason};
@@ -186,7 +186,7 @@ impl Members {
     fn announce_update(&self, local: Member) -> Decision {
         let local = Arc::new(local);
         let change = Change::Updated { member: local.clone(), before: self.local.clone() };
-        Decision { changes: smallvec![change], ..self.announce(local) }
+        Decision { changes: SmallVec::from([change]), ..self.announce(local) }
     }
 
     /// Returns a decision that makes the local node leave the cluster gracefully.
@@ -204,7 +204,7 @@ impl Members {
         let why = Accusation::by(name, Evidence::Announced, now);
         Ok(Decision {
             broadcast: Some((name.clone(), leave_message)),
-            changes: smallvec![Change::Left { member: local.clone(), why }],
+            changes: SmallVec::from([Change::Left { member: local.clone(), why }]),
             put: Some(local),
             leaving: Some(true),
             ..Decision::default()
@@ -234,7 +234,7 @@ impl Members {
         }
 
         let local = Arc::new(local);
-        let changes = smallvec![Change::Joined(local.clone())];
+        let changes = SmallVec::from([Change::Joined(local.clone())]);
         Ok(Decision { changes, leaving: Some(false), ..self.announce(local) })
     }
 

@@ -32,7 +32,7 @@ impl Members {
         }
         self.replacement_scan = None;
 
-        let mut dead_by_address: SortedMap<SocketAddr, SmallVec<[&Member; 1]>> = SortedMap::new();
+        let mut dead_by_address: SortedMap<SocketAddr, SmallVec<&Member, 1>> = SortedMap::new();
         for dead in self.members.iter().filter(|member| member.state == MemberState::Dead) {
             dead_by_address.entry(dead.addr).or_default().push(dead);
         }

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use smallvec::smallvec;
+use smallvec::SmallVec;
 
 use super::Members;
 use super::change::{Change, Decision};
@@ -64,7 +64,7 @@ impl Members {
         Some(Decision {
             put: Some(member.clone()),
             tombstone: Some((member.id.clone(), incarnation)),
-            changes: smallvec![Change::Left { member, why }],
+            changes: SmallVec::from([Change::Left { member, why }]),
             broadcast: Some((name.clone(), Message::Dead(message.clone()))),
             ..Decision::default()
         })

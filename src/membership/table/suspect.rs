@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use rand::Rng;
-use smallvec::smallvec;
+use smallvec::SmallVec;
 
 use super::Members;
 use super::change::{Change, Decision, RuleResult, SuspicionChange, UpdateDropReason};
@@ -97,7 +97,7 @@ impl Members {
         Ok(Decision {
             put: Some(member),
             suspicion: SuspicionChange::Start(running),
-            changes: smallvec![change],
+            changes: SmallVec::from([change]),
             broadcast: self.suspicion_broadcast(record, message),
             send,
             ..Decision::default()
@@ -115,7 +115,7 @@ impl Members {
             return Err(UpdateDropReason::Stale);
         }
 
-        let confirmations = smallvec![(message.from.clone(), message.evidence)];
+        let confirmations = SmallVec::from([(message.from.clone(), message.evidence)]);
         Ok(Decision {
             suspicion: SuspicionChange::Confirm(record.id.shared_name().clone(), confirmations),
             broadcast: self.suspicion_broadcast(record, message),

@@ -1,5 +1,6 @@
 //! Tests the encoding of map files, and the detection of damage.
 
+use data_encoding::HEXLOWER;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
@@ -35,7 +36,7 @@ fn format_version_1_keeps_its_bytes() {
         "0100000000000000620a0000000000000000",                     // a tombstone
         "97545adb",                                                 // checksum
     ];
-    let golden = hex::decode(golden.concat()).unwrap();
+    let golden = HEXLOWER.decode(golden.concat().as_bytes()).unwrap();
     assert_eq!(example().to_bytes(), golden);
     assert_eq!(MapFile::read(&golden), Ok(example()));
 }

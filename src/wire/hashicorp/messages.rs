@@ -7,6 +7,7 @@
 
 use std::borrow::Cow;
 
+use data_encoding::HEXLOWER;
 use serde::{Serialize, Serializer};
 
 use super::msgpack::{
@@ -162,7 +163,7 @@ pub enum RawMessage<'a> {
 pub fn readable(bytes: &[u8]) -> Cow<'_, str> {
     match std::str::from_utf8(bytes) {
         Ok(text) if !text.chars().any(char::is_control) => text.into(),
-        _ => format!("0x{}", hex::encode(bytes)).into(),
+        _ => format!("0x{}", HEXLOWER.encode(&bytes)).into(),
     }
 }
 

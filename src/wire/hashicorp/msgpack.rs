@@ -256,12 +256,14 @@ pub(super) fn read_fields<'a>(
 
 #[cfg(test)]
 mod tests {
+    use data_encoding::HEXLOWER;
+
     use super::*;
 
     fn written(put: impl FnOnce(&mut Vec<u8>)) -> String {
         let mut out = Vec::new();
         put(&mut out);
-        hex::encode(out)
+        HEXLOWER.encode(&out)
     }
 
     #[test]
@@ -360,7 +362,7 @@ mod tests {
         d8070102030405060708090a0b0c0d0e0f10 c702070102 c80002070102 c900000002070102";
 
         for value in [numbers, texts, collections, extensions].into_iter().flat_map(str::split_whitespace) {
-            let bytes = hex::decode(format!("{value}2a")).unwrap();
+            let bytes = HEXLOWER.decode(format!("{value}2a").as_bytes()).unwrap();
             let mut rest = &bytes[..];
             assert_eq!((skip_value(&mut rest), rest), (Ok(()), &[0x2a][..]), "{value}");
             assert_eq!(skip_value(&mut &bytes[..bytes.len() - 2]), Err(WireError::Truncated), "{value}");

@@ -2,6 +2,8 @@
 
 use std::time::Instant;
 
+use data_encoding::HEXLOWER;
+
 use super::*;
 use crate::membership::Member;
 use crate::wire::Wire;
@@ -11,7 +13,7 @@ use crate::wire::state::State;
 mod packets_and_streams;
 
 fn bytes(hex: &str) -> Vec<u8> {
-    hex::decode(hex).unwrap()
+    HEXLOWER.decode(hex.as_bytes()).unwrap()
 }
 
 fn node(name: &str) -> NodeId {
@@ -64,7 +66,7 @@ fn golden() -> Vec<(Message, &'static str)> {
 #[test]
 fn messages_are_written_as_go_writes_them_and_read_back() {
     for (message, hex) in golden() {
-        assert_eq!(hex::encode(encoded(&message).unwrap()), hex, "{message:?}");
+        assert_eq!(HEXLOWER.encode(&encoded(&message).unwrap()), hex, "{message:?}");
         assert_eq!(decode(&bytes(hex)), Ok(message));
     }
 }

@@ -106,6 +106,8 @@ impl<'a> MessageFrame<'a> {
 
 #[cfg(test)]
 mod tests {
+    use data_encoding::HEXLOWER;
+
     use super::*;
 
     /// Each mode with a handler name, and its golden bytes.
@@ -139,7 +141,7 @@ mod tests {
             let header_len = bytes.len();
             bytes.extend_from_slice(frame.payload);
 
-            assert_eq!(hex::encode(&bytes), golden);
+            assert_eq!(HEXLOWER.encode(&bytes), golden);
             assert_eq!(MessageFrame::read(&bytes[LENGTH..]), Some(Ok(frame)));
             for end in LENGTH + 1..header_len {
                 assert_eq!(MessageFrame::read(&bytes[LENGTH..end]), Some(Err(WireError::Truncated)));

@@ -38,6 +38,8 @@ impl TraceFrame {
 
 #[cfg(test)]
 mod tests {
+    use data_encoding::HEXLOWER;
+
     use super::*;
     use crate::wire::link::LENGTH;
 
@@ -51,21 +53,21 @@ mod tests {
     fn frame_has_fixed_bytes() {
         let mut bytes = Vec::new();
         frame().write(&mut bytes);
-        assert_eq!(hex::encode(&bytes), GOLDEN);
+        assert_eq!(HEXLOWER.encode(&bytes), GOLDEN);
         assert_eq!(TraceFrame::read(&bytes[LENGTH..]), Some(Ok(frame())));
         assert_eq!(super::super::read(&bytes[LENGTH..]), Err(WireError::Kind));
     }
 
     #[test]
     fn unknown_flags_from_a_peer_are_cleared() {
-        let mut body = hex::decode(GOLDEN).unwrap().split_off(LENGTH);
+        let mut body = HEXLOWER.decode(GOLDEN.as_bytes()).unwrap().split_off(LENGTH);
         *body.last_mut().unwrap() = 0xff;
         assert_eq!(TraceFrame::read(&body), Some(Ok(frame())));
     }
 
     #[test]
     fn short_frames_and_zero_ids_are_errors_but_longer_frames_are_read() {
-        let body = hex::decode(GOLDEN).unwrap().split_off(LENGTH);
+        let body = HEXLOWER.decode(GOLDEN.as_bytes()).unwrap().split_off(LENGTH);
         for len in 1..body.len() {
             assert_eq!(TraceFrame::read(&body[..len]), Some(Err(WireError::Truncated)));
         }

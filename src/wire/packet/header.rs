@@ -74,7 +74,7 @@ pub const ADDRESSED: u8 = 8;
 #[derive(Clone, Debug)]
 pub struct Envelope {
     /// The encoded header. The last byte holds the flags, and is 0.
-    bytes: SmallVec<[u8; 16]>,
+    bytes: SmallVec<u8, 16>,
 }
 
 impl Envelope {
@@ -88,7 +88,7 @@ impl Envelope {
             return Err(ConfigError::new("label", value, format!("at most {MAX_LABEL} bytes")));
         };
 
-        let mut bytes = SmallVec::from_slice(&[WIRE]);
+        let mut bytes = SmallVec::from(&[WIRE]);
         if !label.is_empty() {
             bytes.extend_from_slice(&[LABEL, label_len]);
             bytes.extend_from_slice(label.as_bytes());

@@ -8,6 +8,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use data_encoding::HEXLOWER;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 
@@ -326,7 +327,7 @@ mod bytes {
     #[test]
     fn all_versions_of_a_schema_stay_readable() {
         let golden = "0d63616368653a3a4c6f6f6b7570220200036b65790f002021230200014122000001420005";
-        assert_eq!(hex::encode(schema().to_bytes()), golden);
+        assert_eq!(HEXLOWER.encode(&schema().to_bytes()), golden);
     }
 
     #[test]

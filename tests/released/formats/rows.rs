@@ -8,6 +8,7 @@ use std::time::Duration;
 use actix::{Actor, Context, Handler, Message};
 use actix_memberlist::{ClusterBuilder, PeerMessage};
 use actix_memberlist_services::{LeaseStore, MemoryLeaseStore, Services};
+use data_encoding::HEXLOWER;
 use memberlist_tests::directory::Directory;
 use memberlist_tests::{paused, secs};
 use serde::{Deserialize, Serialize};
@@ -33,7 +34,7 @@ pub(super) fn parse(text: &str) -> Vec<Row> {
         Row {
             name: columns[0].to_owned(),
             number: columns[1].parse().unwrap(),
-            value: hex::decode(columns[2]).unwrap(),
+            value: HEXLOWER.decode(columns[2].as_bytes()).unwrap(),
         }
     };
     text.lines().map(row).collect()
@@ -44,7 +45,7 @@ pub(super) async fn dump(store: &MemoryLeaseStore, names: &[&str]) -> String {
     for name in names {
         let (number, value) = store.read(name).await.unwrap();
         assert!(number > 0, "the row {name} was not written");
-        text += &format!("{name} {number} {}\n", hex::encode(value));
+        text += &format!("{name} {number} {}\n", HEXLOWER.encode(&value));
     }
     text
 }

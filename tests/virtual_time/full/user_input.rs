@@ -4,6 +4,7 @@
 use actix_memberlist::config::Preset;
 use actix_memberlist::discover::{Discover, FromFile};
 use actix_memberlist::{BindAddr, Cluster, Config, Key, Seed, Wire};
+use data_encoding::HEXLOWER;
 use memberlist_protocol::config::address::DEFAULT_PORT;
 use memberlist_tests::directory::Directory;
 use memberlist_tests::log::Log;
@@ -54,7 +55,7 @@ async fn read(kind: &str, text: &str, log: &Log) -> Result<Value, String> {
         },
         "key" => {
             let key: Key = text.parse().map_err(|error| format!("{error} {error:?}"))?;
-            json!({ "hex": hex::encode(key.as_bytes()) })
+            json!({ "hex": HEXLOWER.encode(&key.as_bytes()) })
         }
         "preset" => {
             let preset: Preset = text.parse().map_err(|error| format!("{error}"))?;

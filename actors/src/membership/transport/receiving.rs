@@ -37,7 +37,7 @@ const RECEIVED_PER_TURN: usize = 64;
 const MAX_DATAGRAM: usize = 65_536;
 
 /// The pings found in one packet, each with a flag that says whether gossip may be piggybacked on its ack.
-type Pings = SmallVec<[(Ping, Piggyback); 1]>;
+type Pings = SmallVec<(Ping, Piggyback), 1>;
 
 thread_local! {
     /// The receive buffer. All nodes on a thread can share it, because it is used only within one call.

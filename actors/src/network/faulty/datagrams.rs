@@ -70,7 +70,7 @@ impl FaultState {
         direction: Direction,
         datagram: &[u8],
         peer: SocketAddr,
-    ) -> SmallVec<[Bytes; 2]> {
+    ) -> SmallVec<Bytes, 2> {
         let Some(arrivals) = self.draw_arrivals(direction, datagram, canonical(peer)) else {
             return SmallVec::new();
         };

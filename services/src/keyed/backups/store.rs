@@ -37,7 +37,7 @@ pub(crate) mod writes;
 const MAX_FORMATS: usize = 64;
 
 /// Outcomes that must not be sent until the changes before them have a backup.
-pub(crate) type Responses = SmallVec<[(Caller, Outcome); 1]>;
+pub(crate) type Responses = SmallVec<(Caller, Outcome), 1>;
 
 /// The store, shared between the node's thread, the host and its actors.
 pub(crate) struct SharedStore {

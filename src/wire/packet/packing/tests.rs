@@ -3,6 +3,8 @@
 
 use std::net::SocketAddr;
 
+use data_encoding::HEXLOWER;
+
 use super::*;
 use crate::membership::member::{MAX_META, MAX_NAME};
 use crate::membership::{Evidence, NodeId, PackedTags, Tags, Versions};
@@ -115,7 +117,7 @@ fn golden_bytes_of_wire_1() {
     assert_eq!((each_kind().len(), golden.len()), (Message::KINDS + 1, Message::KINDS + 1));
     for (message, golden) in each_kind().iter().zip(golden) {
         let bytes = native::encoded(message, 1400).unwrap();
-        assert_eq!(hex::encode(bytes), golden.replace('_', ""), "{message:?}");
+        assert_eq!(HEXLOWER.encode(&bytes), golden.replace('_', ""), "{message:?}");
     }
     assert_eq!(packet("", &[Message::Nack(Nack { seq: 7 })])[..], [0xB1, 0, 1, 2, 0, 3, 7]);
     assert_eq!(packet("x", &[Message::Nack(Nack { seq: 7 })])[..], [0xB1, 244, 1, b'x', 0, 1, 2, 0, 3, 7]);

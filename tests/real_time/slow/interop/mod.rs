@@ -16,6 +16,7 @@ use actix_memberlist::{
     Wire,
 };
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use memberlist_slow_tests::hashicorp_nodes::{GoNode, TIMEOUT, allowed, host};
 use memberlist_tests::loopback::wait_until;
 use memberlist_tests::ms;
@@ -143,7 +144,7 @@ impl ClusterOptions {
         if key_len > 0 {
             let key: Vec<u8> = (0..key_len).collect();
             ring = Some(Keyring::new(Key::from_bytes(&key).unwrap()));
-            flags.extend(["-key".into(), hex::encode(&key)]);
+            flags.extend(["-key".into(), HEXLOWER.encode(&key)]);
         }
         Self { host, config, label, ring, flags }
     }
@@ -427,7 +428,7 @@ fn key_rotation_under_traffic_loses_no_member() {
                     }
                 } else {
                     for go_node in &mut go_nodes {
-                        go_node.tell(&format!("{command} {}", hex::encode(key.as_bytes()))).await;
+                        go_node.tell(&format!("{command} {}", HEXLOWER.encode(&key.as_bytes()))).await;
                     }
                 }
                 let text = format!("b:{command} {is_rust_turn}");

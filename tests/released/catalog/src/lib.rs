@@ -17,6 +17,7 @@
 use std::fmt::{Debug, Write};
 use std::fs;
 
+use data_encoding::HEXLOWER;
 use memberlist_protocol::link::Lane;
 use memberlist_protocol::wire::schema::{Schema, Shape};
 use serde::Serialize;
@@ -186,7 +187,7 @@ impl Entry {
     /// does not show its content.
     pub fn with_samples<T: Serialize>(&mut self, part: &str, values: &[T]) -> &mut Self {
         let part = self.parts.iter_mut().find(|known| known.name == part).expect("no such part");
-        part.samples = values.iter().map(|value| hex::encode(samples::encode(value))).collect();
+        part.samples = values.iter().map(|value| HEXLOWER.encode(&samples::encode(value))).collect();
         self
     }
 
@@ -208,7 +209,7 @@ impl Entry {
 
     /// Like [`constant`](Self::constant), for bytes.
     pub fn bytes(&mut self, name: &str, bytes: &[u8]) -> &mut Self {
-        self.lines.push(format!("{name} = {}", hex::encode(bytes)));
+        self.lines.push(format!("{name} = {}", HEXLOWER.encode(&bytes)));
         self
     }
 

@@ -1,5 +1,6 @@
 //! The samples of one type, and the check that the type still reads and writes a recorded sample.
 
+use data_encoding::HEXLOWER;
 use memberlist_protocol::wire::native::decode_payload;
 use memberlist_protocol::wire::schema::Shape;
 use serde::Serialize;
@@ -30,7 +31,7 @@ impl Part {
             Ok(value) => Ok(samples::encode(&value)),
             Err(error) => Err(error.to_string()),
         };
-        let samples = samples::of(shape).iter().map(hex::encode).collect();
+        let samples = samples::of(shape).iter().map(|bytes| HEXLOWER.encode(bytes)).collect();
         Self { name, samples, encoding: Encoding::Binary, recode }
     }
 
@@ -47,9 +48,9 @@ impl Part {
         let recode = |bytes| (self.recode)(bytes).map_err(|why| format!("cannot be decoded: {why}"));
         let written = match self.encoding {
             Encoding::Binary => {
-                let bytes = hex::decode(sample).map_err(|error| error.to_string())?;
+                let bytes = HEXLOWER.decode(sample.as_bytes()).map_err(|error| error.to_string())?;
                 let written = recode(&bytes)?;
-                (written != bytes).then(|| hex::encode(written))
+                (written != bytes).then(|| HEXLOWER.encode(&written))
             }
             Encoding::Json => {
                 let parse =

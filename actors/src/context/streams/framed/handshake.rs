@@ -83,7 +83,7 @@ impl FramedStream<'_> {
             }
             StreamPreamble::Sealed(head, opening) => {
                 let header = PacketHeader::of(&head)?;
-                self.label = SmallVec::from_slice(header.label);
+                self.label = SmallVec::from(header.label);
                 Self::within(self.timeout, self.channel.write_all(&head)).await?;
                 self.count_sent(head.len());
 
@@ -145,7 +145,7 @@ impl FramedStream<'_> {
         let mut header_bytes = HandshakeBytes::new();
         self.read_header(&mut header_bytes, deadline).await?;
         let header = PacketHeader::of(&header_bytes)?;
-        self.label = SmallVec::from_slice(header.label);
+        self.label = SmallVec::from(header.label);
 
         let is_encrypted = self.local.codec().admit_stream(header)?;
         if is_encrypted {

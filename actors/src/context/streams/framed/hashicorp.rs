@@ -27,11 +27,11 @@ impl FramedStream<'_> {
     /// first message.
     pub(super) fn begin_hashicorp(&mut self) {
         let label = self.local.codec().label().to_owned();
-        self.label = SmallVec::from_slice(label.as_bytes());
+        self.label = SmallVec::from(label.as_bytes());
 
         let mut encoded_label = Vec::new();
         put_label(label.as_bytes(), &mut encoded_label);
-        self.unsent_handshake = SmallVec::from_vec(encoded_label);
+        self.unsent_handshake = SmallVec::from(encoded_label);
     }
 
     /// Writes one message from the slices in `parts`, which must start with the message kind.
@@ -56,7 +56,7 @@ impl FramedStream<'_> {
             if label_len == 0 {
                 return Err(WireError::Label.into());
             }
-            self.label = SmallVec::from_slice(&head[2..]);
+            self.label = SmallVec::from(&head[2..]);
         } else {
             // There is no label, so this byte already belongs to the first message.
             self.peeked_bytes = vec![head[0]];

@@ -49,7 +49,7 @@ const IDLE_TIMEOUT_DIVISOR: u32 = 40;
 type LengthPrefix = [u8; 4];
 
 /// A buffer for a part of the handshake, which is usually short enough to need no allocation.
-type HandshakeBytes = SmallVec<[u8; 32]>;
+type HandshakeBytes = SmallVec<u8, 32>;
 
 /// One stream to or from a peer.
 pub(crate) struct FramedStream<'a> {
@@ -60,7 +60,7 @@ pub(crate) struct FramedStream<'a> {
     /// Minimum transfer rate, in bytes per second. If set, a large frame may take longer than `timeout`.
     pub(crate) min_rate: Option<u32>,
     /// Handshake bytes that are written together with the first frame.
-    unsent_handshake: SmallVec<[u8; 16]>,
+    unsent_handshake: SmallVec<u8, 16>,
     /// Number of bytes that were read from the peer during the handshake.
     handshake_bytes_read: usize,
     /// The ID of the key that the stream is encrypted with, if it is encrypted.
