@@ -1,7 +1,7 @@
 //! The failure detector: probe order, probe rounds and local health.
 
 pub mod allowance;
-pub mod awareness;
+pub(crate) mod awareness;
 pub mod contact;
 pub mod probe;
 pub mod reachability;

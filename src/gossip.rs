@@ -9,7 +9,7 @@
 
 mod announcements;
 pub mod duplicates;
-pub mod missing;
+pub(crate) mod missing;
 mod outbox;
 mod packet_filling;
 pub mod queue;

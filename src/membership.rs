@@ -3,15 +3,15 @@
 pub mod accusation;
 pub mod admission;
 pub mod member;
-pub mod member_map;
-pub mod name;
+pub(crate) mod member_map;
+pub(crate) mod name;
 pub mod sender_address;
 pub mod suspicion;
 pub mod table;
-pub mod tags;
-pub mod tombstones;
-pub mod versions;
-pub mod view;
+pub(crate) mod tags;
+pub(crate) mod tombstones;
+pub(crate) mod versions;
+pub(crate) mod view;
 
 pub use self::accusation::{Accusation, Evidence, Exit};
 pub use self::member::{Member, MemberState, NodeId, canonical, check_name};

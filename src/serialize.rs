@@ -77,7 +77,7 @@ impl Serialize for Member {
         match str::from_utf8(self.meta()) {
             Ok("") => {}
             Ok(text) => member.serialize_entry("meta", text)?,
-            Err(_) => member.serialize_entry("meta_hex", &HEXLOWER.encode(&self.meta()))?,
+            Err(_) => member.serialize_entry("meta_hex", &HEXLOWER.encode(self.meta()))?,
         }
         if let Some(started) = self.started() {
             let unix_time = started.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();

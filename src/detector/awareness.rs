@@ -7,7 +7,7 @@ use std::time::Duration;
 /// timeouts by `score + 1`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[doc(alias = "local health")]
-pub struct Awareness {
+pub(crate) struct Awareness {
     score: u32,
     max: u32,
 }
@@ -15,24 +15,24 @@ pub struct Awareness {
 impl Awareness {
     /// Creates a health score of 0 (healthy). The score can rise to `multiplier - 1`, or stays at 0 if
     /// `multiplier` is 0.
-    pub fn new(multiplier: u32) -> Self {
+    pub(crate) fn new(multiplier: u32) -> Self {
         Self { score: 0, max: multiplier.saturating_sub(1) }
     }
 
     /// Returns the health score, where 0 means healthy. A score of `n` makes the probe interval `n + 1` times
     /// as long as configured.
-    pub fn score(self) -> u32 {
+    pub(crate) fn score(self) -> u32 {
         self.score
     }
 
     /// Adds `delta` to the score, clamping the result between 0 and the maximum. A positive `delta` means
     /// worse health.
-    pub fn apply(&mut self, delta: i32) {
+    pub(crate) fn apply(&mut self, delta: i32) {
         self.score = self.score.saturating_add_signed(delta).min(self.max);
     }
 
     /// Returns `base * (score + 1)`.
-    pub fn scale(self, base: Duration) -> Duration {
+    pub(crate) fn scale(self, base: Duration) -> Duration {
         base.saturating_mul(self.score + 1)
     }
 }

@@ -41,7 +41,7 @@ impl RoundTrip {
 
     /// Adds a round-trip time sample to the window from which the median is computed. Call this for every
     /// ack, including acks that arrived after their timeout.
-    pub fn note_any(&mut self, rtt: Duration) {
+    pub(crate) fn note_any(&mut self, rtt: Duration) {
         self.recent_samples[self.total_samples % MEDIAN_WINDOW] = rtt;
         self.total_samples += 1;
 
@@ -143,7 +143,7 @@ impl MemberRoundTrips {
     /// Resets the loss statistics of a member that has rejoined. The pings that were lost while it was down
     /// say nothing about the quality of its network. Only the round-trip time is kept, so the member also
     /// stops counting as slow.
-    pub fn forget_losses(&mut self, id: &NodeId) {
+    pub(crate) fn forget_losses(&mut self, id: &NodeId) {
         if let Some(member) = self.members.get_mut(&id.run()) {
             *member = MemberProbes { rtt_micros: member.rtt_micros, ..MemberProbes::default() };
         }

@@ -198,7 +198,7 @@ impl<T, K: Ord + Clone, B: BroadcastBody> BroadcastQueue<T, K, B> {
     ///
     /// # Errors
     /// Returns [`TooLarge`] if the broadcast does not fit into a packet.
-    pub fn push_body(
+    pub(crate) fn push_body(
         &mut self,
         origin: BroadcastOrigin,
         name: Option<K>,

@@ -55,7 +55,7 @@ pub struct Segment {
 
 impl Segment {
     /// Returns the segment that covers every position except `place`.
-    pub fn all_but(place: u64) -> Self {
+    pub(crate) fn all_but(place: u64) -> Self {
         Self { first: place.wrapping_add(1), last: place.wrapping_sub(1) }
     }
 

@@ -25,7 +25,7 @@ use crate::wire::relay::BroadcastId;
 ///
 /// Four intervals are enough for two reasons. Gossip reaches nearly all members within one or two intervals.
 /// In addition, some node detects a persistent UDP failure about once per interval.
-pub const SPAN: u32 = 4;
+pub(crate) const SPAN: u32 = 4;
 
 /// Maximum number of members to which a node sends broadcasts over streams at the same time. A node typically
 /// discovers at most two members with failing UDP per probe interval: the member that it probes, and the
@@ -135,7 +135,7 @@ impl<T> StreamFallback<T> {
     }
 
     /// Returns `true` if this node is responsible for relaying the broadcast `id` to a segment of the ring.
-    pub fn has_segment(&self, id: &BroadcastId) -> bool {
+    pub(crate) fn has_segment(&self, id: &BroadcastId) -> bool {
         let Some(index) = self.index_of(id) else { return false };
         self.recent.get(index).is_some_and(|entry| entry.has_segment)
     }

@@ -286,7 +286,7 @@ impl<K: Ord, V> SortedMap<K, V> {
     }
 
     /// Removes the entry for `key`, and returns it.
-    pub fn remove_entry<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<(K, V)>
+    pub(crate) fn remove_entry<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<(K, V)>
     where
         K: Borrow<Q>,
     {

@@ -23,7 +23,7 @@ pub const MAX_NAME: usize = 255;
 /// The highest incarnation that is accepted from a previously unknown member. A well-behaved node never
 /// reaches this limit. The limit guarantees that the member can still increase its incarnation to refute
 /// suspicions.
-pub const MAX_FIRST_INCARNATION: u32 = 1 << 30;
+pub(crate) const MAX_FIRST_INCARNATION: u32 = 1 << 30;
 
 /// Identifies one instance of a node by its name and a random instance number (the "run").
 ///

@@ -204,7 +204,7 @@ impl Suspicion {
     /// Sets how long the suspect's host may be paused without being declared dead. With `None`, reports of an
     /// unreachable host are treated like ordinary confirmations.
     #[must_use]
-    pub fn with_frozen_limit(self, limit: Option<Duration>) -> Self {
+    pub(crate) fn with_frozen_limit(self, limit: Option<Duration>) -> Self {
         Self { frozen_limit: limit, ..self }
     }
 
@@ -392,13 +392,13 @@ impl Suspicion {
     }
 
     /// Returns `true` if at least one accuser has [conclusive evidence](Evidence::is_full).
-    pub fn is_witnessed(&self) -> bool {
+    pub(crate) fn is_witnessed(&self) -> bool {
         self.witnesses > 0
     }
 
     /// Returns `true` if the accusers with conclusive evidence are enough on their own to reduce the
     /// suspicion timeout to its minimum.
-    pub fn is_proven(&self) -> bool {
+    pub(crate) fn is_proven(&self) -> bool {
         self.bounds.needed > 0 && self.witnesses > self.bounds.needed
     }
 
@@ -408,7 +408,7 @@ impl Suspicion {
     }
 
     /// Returns `true` if the suspicion has too few confirmations to reduce its timeout to the minimum.
-    pub fn is_degraded(&self) -> bool {
+    pub(crate) fn is_degraded(&self) -> bool {
         !self.claimed && (self.confirmed_by.len() as u32) < self.bounds.needed
     }
 

@@ -137,7 +137,7 @@ impl PackedTags {
 
     /// Parses tags received from a peer. Returns `None` if the encoding is malformed, or if the keys are
     /// duplicated or unsorted.
-    pub fn from_wire(bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn from_wire(bytes: &[u8]) -> Option<Self> {
         let (start, encoded_tags) = split_start(bytes);
 
         // The start time has taken the empty key, so no other tag may have it.

@@ -9,7 +9,7 @@ use crate::util::timer_queue::TimerQueue;
 
 /// A set of tombstones with a size limit and a retention time.
 #[derive(Debug)]
-pub struct Tombstones {
+pub(crate) struct Tombstones {
     /// Maximum number of tombstones.
     max: usize,
     retention: Duration,
@@ -21,7 +21,7 @@ pub struct Tombstones {
 
 impl Tombstones {
     /// Creates an empty set that keeps at most `max` tombstones, each for `retention`.
-    pub fn new(max: usize, retention: Duration) -> Self {
+    pub(crate) fn new(max: usize, retention: Duration) -> Self {
         Self { max, retention, entries: SortedMap::new(), order: TimerQueue::default() }
     }
 
@@ -30,7 +30,7 @@ impl Tombstones {
     /// Refreshing restarts the retention time. A tombstone is first created when a member dies. However, it
     /// is needed mainly later, after the member's record has been removed from the table.
     #[doc(alias = "insert")]
-    pub fn bury(&mut self, id: NodeId, incarnation: u32, now: Instant) {
+    pub(crate) fn bury(&mut self, id: NodeId, incarnation: u32, now: Instant) {
         let previous_incarnation = self.last(&id);
         if previous_incarnation.is_none() && self.entries.len() >= self.max {
             // A full set is empty only if the limit is zero.
@@ -44,17 +44,17 @@ impl Tombstones {
     }
 
     /// Returns the last incarnation of `id`, if it has a tombstone.
-    pub fn last(&self, id: &NodeId) -> Option<u32> {
+    pub(crate) fn last(&self, id: &NodeId) -> Option<u32> {
         self.entries.get(id).copied()
     }
 
     /// Returns `true` if `id` has a tombstone at `incarnation` or higher.
-    pub fn covers(&self, id: &NodeId, incarnation: u32) -> bool {
+    pub(crate) fn covers(&self, id: &NodeId, incarnation: u32) -> bool {
         self.last(id).is_some_and(|last_incarnation| incarnation <= last_incarnation)
     }
 
     /// Removes the tombstones that are older than the retention time.
-    pub fn expire(&mut self, now: Instant) {
+    pub(crate) fn expire(&mut self, now: Instant) {
         while let Some(oldest_time) = self.order.next_due()
             && now.saturating_duration_since(oldest_time) > self.retention
         {
@@ -62,16 +62,6 @@ impl Tombstones {
                 self.entries.remove(&id);
             }
         }
-    }
-
-    /// Returns the number of tombstones.
-    pub fn len(&self) -> usize {
-        self.entries.len()
-    }
-
-    /// Returns `true` if there are no tombstones.
-    pub fn is_empty(&self) -> bool {
-        self.entries.is_empty()
     }
 }
 
@@ -97,10 +87,10 @@ mod tests {
         entries.bury(NodeId::new("y", 1), 1, now + second);
         entries.bury(x.clone(), 5, now + 9 * second);
         entries.expire(now + 18 * second);
-        assert!(entries.covers(&x, 5) && entries.len() == 1);
+        assert!(entries.covers(&x, 5) && entries.entries.len() == 1);
         entries.bury(NodeId::new("z", 1), 1, now + 18 * second);
         entries.expire(now + 19 * second);
-        assert!(!entries.covers(&x, 5) && entries.len() == 1);
+        assert!(!entries.covers(&x, 5) && entries.entries.len() == 1);
     }
 
     #[test]
@@ -109,12 +99,12 @@ mod tests {
         for i in 0..100 {
             entries.bury(NodeId::new(format!("n{i}"), 0), 1, now + Duration::from_secs(i));
         }
-        assert_eq!(entries.len(), 4);
+        assert_eq!(entries.entries.len(), 4);
         assert!(entries.covers(&NodeId::new("n99", 0), 1));
         entries.expire(now + Duration::from_secs(107));
-        assert_eq!(entries.len(), 2);
+        assert_eq!(entries.entries.len(), 2);
         let mut none = Tombstones::new(0, Duration::ZERO);
         none.bury(NodeId::new("x", 0), 1, now);
-        assert!(none.is_empty());
+        assert!(none.entries.is_empty());
     }
 }

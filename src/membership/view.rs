@@ -86,15 +86,6 @@ impl View {
         Self { unreachable, ..self }
     }
 
-    /// Sets the names of the members that flap damping has put on probation. Use [`View::with_probations`] to
-    /// also set the times at which the probations end.
-    #[must_use]
-    pub fn with_watched(self, names: Arc<BTreeSet<Name>>) -> Self {
-        let placeholder_end = self.local.since;
-        let probations = names.iter().map(|name| (name.clone(), placeholder_end)).collect();
-        self.with_probations(Arc::new(probations))
-    }
-
     /// Sets the oldest member.
     #[must_use]
     pub(crate) fn with_oldest(self, oldest: Option<Arc<Member>>) -> Self {

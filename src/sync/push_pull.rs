@@ -205,16 +205,8 @@ pub fn admit_name(members: &Members, peer: &Alive) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Checks that the local node's name is not already in use in the peer's cluster.
-///
-/// # Errors
-/// Returns [`Refusal::NameTaken`] if the peer's state lists a conflicting member. A conflicting member is
-/// another instance that has the same name but a different address, and is alive or suspect.
-pub fn admit_state(local: &Member, peer: &State) -> Result<(), Refusal> {
-    if rival(local, peer).is_some() { Err(Refusal::NameTaken) } else { Ok(()) }
-}
-
-/// Returns the conflicting member because of which [`admit_state`] refuses the peer's state.
+/// Returns the member that has the local node's name in the peer's cluster. That is another instance with a different
+/// address, which is alive or suspect.
 pub fn rival<'a>(local: &Member, peer: &'a State) -> Option<&'a Alive> {
     for Remembered { alive, state } in peer.namesakes() {
         // The wildcard does not identify an instance, so it does not show that the record is this node's.
@@ -508,9 +500,9 @@ mod tests {
         let (table, _, now) = table(3);
         let state = read(&OwnState::default().get(&table, true));
         let me = |run, addr: &str| Member::new(NodeId::new("n1", run), addr.parse().unwrap(), 1, now);
-        assert_eq!(admit_state(&me(9, "10.0.0.99:1"), &state), Err(Refusal::NameTaken));
-        assert_eq!(admit_state(&me(1, "10.0.0.99:1"), &state), Ok(()), "the same instance");
-        assert_eq!(admit_state(&me(9, "10.0.0.2:1"), &state), Ok(()), "restarted at the same address");
+        assert!(rival(&me(9, "10.0.0.99:1"), &state).is_some());
+        assert!(rival(&me(1, "10.0.0.99:1"), &state).is_none(), "the same instance");
+        assert!(rival(&me(9, "10.0.0.2:1"), &state).is_none(), "restarted at the same address");
     }
 
     #[test]

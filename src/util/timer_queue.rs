@@ -63,7 +63,7 @@ impl<K: Ord + Clone> TimerQueue<K> {
     }
 
     /// Returns the key of the earliest timer if it is due at `now`.
-    pub fn first_due(&self, now: Instant) -> Option<&K> {
+    pub(crate) fn first_due(&self, now: Instant) -> Option<&K> {
         self.order.first().filter(|(deadline, _)| *deadline <= now).map(|(_, key)| key)
     }
 

@@ -210,7 +210,7 @@ impl Encryption {
     }
 
     /// Replaces the keys. Replay windows and counters are kept.
-    pub fn set_keys(&mut self, keys: &[Key]) {
+    pub(crate) fn set_keys(&mut self, keys: &[Key]) {
         self.keys = keys.iter().map(ClusterKey::new).collect();
         self.outgoing = None;
     }
@@ -503,7 +503,7 @@ impl Opening {
 fn with_associated_data<T>(headers: &[u8], receiver: Option<u64>, use_data: impl FnOnce(&[u8]) -> T) -> T {
     // The inline capacity is enough for headers with the longest label.
     let mut associated = SmallVec::<u8, 320>::from(headers);
-    associated.extend_from_slice(&receiver.unwrap_or(0).to_le_bytes());
+    associated.extend(&receiver.unwrap_or(0).to_le_bytes());
     use_data(&associated)
 }
 

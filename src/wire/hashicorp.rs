@@ -24,14 +24,14 @@ pub mod encryption;
 pub mod framing;
 pub mod messages;
 mod msgpack;
-pub mod packet;
+pub(crate) mod packet;
 pub mod push_pull;
 pub mod stream;
 #[cfg(test)]
 mod tests;
 
 /// The memberlist protocol versions that this codec supports.
-pub const PROTOCOLS: std::ops::RangeInclusive<u8> = 1..=5;
+pub(crate) const PROTOCOLS: std::ops::RangeInclusive<u8> = 1..=5;
 
 /// The magic byte that precedes Serf's tags in the metadata.
 const SERF_TAGS_MAGIC: u8 = 255;

@@ -223,7 +223,7 @@ pub struct Dead {
 
 impl Dead {
     /// Maximum number of confirming members that a dead message lists. The limit keeps the message small.
-    pub const MAX_CONFIRMATIONS: usize = 2;
+    pub(crate) const MAX_CONFIRMATIONS: usize = 2;
 
     /// Creates the leave message of the local node.
     #[doc(alias = "leave")]
@@ -245,7 +245,7 @@ impl Dead {
     }
 
     /// Returns whether this is a leave message that originates from the departing member itself.
-    pub fn is_farewell(&self) -> bool {
+    pub(crate) fn is_farewell(&self) -> bool {
         *self.from == *self.id.name()
     }
 

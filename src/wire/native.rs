@@ -498,7 +498,7 @@ struct WireRemembered<'a> {
 }
 
 /// Encodes one member of a push/pull state and appends it to `out`.
-pub fn encode_remembered(remembered: &Remembered, out: &mut Vec<u8>) {
+pub(crate) fn encode_remembered(remembered: &Remembered, out: &mut Vec<u8>) {
     let wire = WireRemembered { state: remembered.state as u8, alive: WireAlive::from(&remembered.alive) };
     append(wire, out);
 }

@@ -25,7 +25,7 @@ pub mod packing;
 pub const SPARE_LABEL: usize = 32;
 
 /// Maximum number of labels that a node accepts in addition to its own.
-pub const MAX_LABELS: usize = 16;
+pub(crate) const MAX_LABELS: usize = 16;
 
 /// Size of a packet header without the label's text, in bytes: the format byte, the label's marker and
 /// length, and the flags.
@@ -255,13 +255,7 @@ impl PacketCodec {
     ) -> Result<(), WireError> {
         let should_encrypt = self.seals_out();
         if let Some(hashicorp) = &mut self.hashicorp {
-            return hashicorp.wrap_for(
-                receiver_versions,
-                self.labels.own.as_bytes(),
-                should_encrypt,
-                body,
-                out,
-            );
+            return hashicorp.wrap(receiver_versions, self.labels.own.as_bytes(), should_encrypt, body, out);
         }
         out.clear();
 

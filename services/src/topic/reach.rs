@@ -98,7 +98,8 @@ impl Published {
             let is_last_piece = index + 1 == count;
             (node.clone(), Delivery::Sent { sent, is_last_piece })
         });
-        self.deliveries.insert_many(self.current + 1, deliveries);
+        let next = self.current + 1;
+        self.deliveries.splice(next..next, deliveries);
     }
 
     /// Builds the report after all deliveries have ended. A node was reached if it has got the last piece, and has

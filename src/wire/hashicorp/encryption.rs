@@ -19,7 +19,7 @@ use crate::wire::WireError;
 use crate::wire::encryption::{Cipher, TAG};
 
 /// Number of recent nonces remembered to detect replays.
-pub const RECENT: usize = 4096;
+pub(crate) const RECENT: usize = 4096;
 
 /// Size of a nonce, in bytes.
 const NONCE: usize = 12;
@@ -60,7 +60,7 @@ impl EncryptionVersion {
     }
 
     /// Returns the encrypted size of `len` bytes of plaintext.
-    pub fn sealed_len(self, len: usize) -> usize {
+    pub(crate) fn sealed_len(self, len: usize) -> usize {
         let padding = if self == Self::Padded { padding_len(len) } else { 0 };
         HEAD + len + padding + TAG
     }
@@ -117,12 +117,12 @@ impl HashiCorpEncryption {
     }
 
     /// Replaces the salt, which is the random prefix of this node's nonces.
-    pub fn set_salt(&mut self, salt: u64) {
+    pub(crate) fn set_salt(&mut self, salt: u64) {
         self.salt = salt;
     }
 
     /// Replaces the keys.
-    pub fn set_keys(&mut self, keys: &[Key]) {
+    pub(crate) fn set_keys(&mut self, keys: &[Key]) {
         self.ciphers = keys.iter().filter_map(|key| Cipher::new(key.as_bytes())).collect();
     }
 

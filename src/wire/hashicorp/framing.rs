@@ -50,7 +50,7 @@ pub fn put_label(label: &[u8], out: &mut Vec<u8>) {
 }
 
 /// Appends a checksum header for `bytes`. The caller must append `bytes` next.
-pub fn put_checksum(bytes: &[u8], out: &mut Vec<u8>) {
+pub(crate) fn put_checksum(bytes: &[u8], out: &mut Vec<u8>) {
     out.push(kind::HAS_CRC);
     out.extend_from_slice(&crc32fast::hash(bytes).to_be_bytes());
 }

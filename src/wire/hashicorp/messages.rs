@@ -20,19 +20,19 @@ pub mod kind {
     /// A ping.
     pub const PING: u8 = 0;
     /// A request for an indirect ping.
-    pub const INDIRECT_PING: u8 = 1;
+    pub(crate) const INDIRECT_PING: u8 = 1;
     /// An ack of a direct or indirect ping.
     pub const ACK: u8 = 2;
     /// A suspect message.
-    pub const SUSPECT: u8 = 3;
+    pub(crate) const SUSPECT: u8 = 3;
     /// An alive message.
     pub const ALIVE: u8 = 4;
     /// A dead or leave message.
-    pub const DEAD: u8 = 5;
+    pub(crate) const DEAD: u8 = 5;
     /// A push/pull state. Sent only on streams.
     pub const PUSH_PULL: u8 = 6;
     /// A compound message, which contains several messages.
-    pub const COMPOUND: u8 = 7;
+    pub(crate) const COMPOUND: u8 = 7;
     /// An application message.
     pub const USER: u8 = 8;
     /// A compressed message.
@@ -163,7 +163,7 @@ pub enum RawMessage<'a> {
 pub fn readable(bytes: &[u8]) -> Cow<'_, str> {
     match std::str::from_utf8(bytes) {
         Ok(text) if !text.chars().any(char::is_control) => text.into(),
-        _ => format!("0x{}", HEXLOWER.encode(&bytes)).into(),
+        _ => format!("0x{}", HEXLOWER.encode(bytes)).into(),
     }
 }
 

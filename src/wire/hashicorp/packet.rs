@@ -23,7 +23,7 @@ pub(super) const ENCRYPTED_HEADER_LEN: usize = 5;
 /// Maximum payload size that HashiCorp's memberlist accepts on a stream, in bytes. The limit applies to
 /// application messages, application states and encrypted messages. For an encrypted message, the size
 /// includes the encryption overhead.
-pub const MAX_TAKEN: usize = 20 << 20;
+pub(crate) const MAX_TAKEN: usize = 20 << 20;
 
 /// Size of the header of a large application message, in bytes. The header consists of the kind byte and a
 /// MessagePack map that holds the payload length.
@@ -34,13 +34,13 @@ const CHECKSUM_PROTOCOL: u8 = 5;
 
 /// Returns the maximum size of an application message that memberlist accepts on a stream, in bytes.
 /// `protocol` is the sender's protocol version.
-pub fn max_message(protocol: u8, is_encrypted: bool) -> usize {
+pub(crate) fn max_message(protocol: u8, is_encrypted: bool) -> usize {
     if is_encrypted { EncryptionVersion::of(protocol).room(MAX_TAKEN) - USER_HEADER_LEN } else { MAX_TAKEN }
 }
 
 /// Whether incoming data must be encrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum EncryptionRule {
+pub(crate) enum EncryptionRule {
     /// Only encrypted data is accepted.
     Only,
     /// Both encrypted and plaintext data are accepted.
@@ -49,7 +49,7 @@ pub enum EncryptionRule {
 
 /// A node's packet codec for the HashiCorp format.
 #[derive(Debug)]
-pub struct HashiCorpCodec {
+pub(crate) struct HashiCorpCodec {
     encryption: HashiCorpEncryption,
     version: EncryptionVersion,
     /// Whether packets get a checksum if their receiver supports it.
@@ -64,7 +64,7 @@ pub struct HashiCorpCodec {
 impl HashiCorpCodec {
     /// Creates a codec from a node's settings. `salt` is the nonce prefix, and must be chosen randomly each
     /// time the node starts.
-    pub fn new(config: &Config, keys: &[Key], salt: u64) -> Self {
+    pub(crate) fn new(config: &Config, keys: &[Key], salt: u64) -> Self {
         Self {
             encryption: HashiCorpEncryption::new(keys, salt),
             version: EncryptionVersion::of(config.hashicorp_protocol),
@@ -76,39 +76,29 @@ impl HashiCorpCodec {
     }
 
     /// Replaces the salt, which is the random prefix of this node's nonces.
-    pub fn set_salt(&mut self, salt: u64) {
+    pub(crate) fn set_salt(&mut self, salt: u64) {
         self.encryption.set_salt(salt);
     }
 
     /// Replaces the keys.
-    pub fn set_keys(&mut self, keys: &[Key]) {
+    pub(crate) fn set_keys(&mut self, keys: &[Key]) {
         self.encryption.set_keys(keys);
     }
 
     /// Returns the maximum overhead of a packet in bytes, excluding the label.
-    pub fn overhead(&self) -> usize {
+    pub(crate) fn overhead(&self) -> usize {
         let checksum_len = 1 + CRC;
         // A compound message has a kind byte before the count.
         let compound_kind_len = 1;
         checksum_len + compound_kind_len + overhead(self.version)
     }
 
-    /// Writes a packet to `out`. `body` is a message count followed by the messages.
+    /// Writes a packet to `out`. `body` is a message count followed by the messages. `receiver` has the receiver's
+    /// versions, if they are known.
     ///
     /// # Errors
     /// Returns [`WireError::Seal`] if encryption fails.
-    pub fn wrap(
-        &mut self,
-        label: &[u8],
-        should_encrypt: bool,
-        body: &[u8],
-        out: &mut Vec<u8>,
-    ) -> Result<(), WireError> {
-        self.wrap_for(None, label, should_encrypt, body, out)
-    }
-
-    /// Like [`wrap`](Self::wrap), for a receiver whose versions may be known.
-    pub(crate) fn wrap_for(
+    pub(crate) fn wrap(
         &mut self,
         receiver: Option<Versions>,
         label: &[u8],
@@ -147,7 +137,7 @@ impl HashiCorpCodec {
     ///
     /// # Errors
     /// Returns the reason if the whole packet must be dropped.
-    pub fn unwrap(
+    pub(crate) fn unwrap(
         &mut self,
         packet: &mut [u8],
         accepts_label: impl FnOnce(&[u8]) -> bool,
@@ -199,7 +189,7 @@ impl HashiCorpCodec {
     ///
     /// # Errors
     /// Returns [`WireError::TooLong`] or [`WireError::Seal`].
-    pub fn wrap_message(
+    pub(crate) fn wrap_message(
         &mut self,
         label: &[u8],
         should_encrypt: bool,
@@ -237,7 +227,7 @@ impl HashiCorpCodec {
     ///
     /// # Errors
     /// Returns the reason if the message must be dropped.
-    pub fn unwrap_message(
+    pub(crate) fn unwrap_message(
         &mut self,
         label: &[u8],
         rule: EncryptionRule,

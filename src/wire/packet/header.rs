@@ -64,7 +64,7 @@ pub(in crate::wire) const CRC: usize = 4;
 /// The header flag that indicates an encrypted body.
 pub const SEALED: u8 = 1;
 /// The header flag that indicates a CRC-32 checksum before the body.
-pub const CHECKSUM: u8 = 2;
+pub(crate) const CHECKSUM: u8 = 2;
 /// The header flag that indicates a compressed body. Compression is applied before encryption.
 pub const COMPRESSED: u8 = 4;
 /// The header flag for a packet that only one specific receiver can decrypt.
@@ -90,8 +90,8 @@ impl Envelope {
 
         let mut bytes = SmallVec::from(&[WIRE]);
         if !label.is_empty() {
-            bytes.extend_from_slice(&[LABEL, label_len]);
-            bytes.extend_from_slice(label.as_bytes());
+            bytes.extend(&[LABEL, label_len]);
+            bytes.extend(label.as_bytes());
         }
         let no_flags = 0;
         bytes.push(no_flags);

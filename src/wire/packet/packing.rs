@@ -112,7 +112,7 @@ impl<'a> Packer<'a> {
     }
 
     /// Keeps the last `bytes` bytes of the packet free, replacing any earlier reservation.
-    pub fn keep_free(&mut self, bytes: usize) {
+    pub(crate) fn keep_free(&mut self, bytes: usize) {
         self.reserved = bytes;
     }
 

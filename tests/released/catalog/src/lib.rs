@@ -209,7 +209,7 @@ impl Entry {
 
     /// Like [`constant`](Self::constant), for bytes.
     pub fn bytes(&mut self, name: &str, bytes: &[u8]) -> &mut Self {
-        self.lines.push(format!("{name} = {}", HEXLOWER.encode(&bytes)));
+        self.lines.push(format!("{name} = {}", HEXLOWER.encode(bytes)));
         self
     }
 

@@ -57,12 +57,12 @@ impl FramedStream<'_> {
         // The first frame of a stream also carries the rest of the handshake.
         let mut head = std::mem::take(&mut self.unsent_handshake);
         if is_compressed {
-            head.extend_from_slice(&compressed_prefix(len));
+            head.extend(&compressed_prefix(len));
             self.write_blocks(&head, first_block, &mut blocks, len).await
         } else {
             // Free the failed attempt before the write, which may take long.
             drop(first_block);
-            head.extend_from_slice(&plain_prefix(len));
+            head.extend(&plain_prefix(len));
             self.write_parts(&head, parts, len).await
         }
     }

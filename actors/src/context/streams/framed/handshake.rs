@@ -78,7 +78,7 @@ impl FramedStream<'_> {
             StreamPreamble::HashiCorp => self.begin_hashicorp(),
             StreamPreamble::Plain(head) => {
                 self.watch_unencrypted_revocation();
-                self.unsent_handshake.extend_from_slice(&head);
+                self.unsent_handshake.extend(&head);
                 self.unsent_handshake.push(kind.byte());
             }
             StreamPreamble::Sealed(head, opening) => {
