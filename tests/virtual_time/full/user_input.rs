@@ -55,7 +55,7 @@ async fn read(kind: &str, text: &str, log: &Log) -> Result<Value, String> {
         },
         "key" => {
             let key: Key = text.parse().map_err(|error| format!("{error} {error:?}"))?;
-            json!({ "hex": HEXLOWER.encode(&key.as_bytes()) })
+            json!({ "hex": HEXLOWER.encode(key.as_bytes()) })
         }
         "preset" => {
             let preset: Preset = text.parse().map_err(|error| format!("{error}"))?;

@@ -6,8 +6,9 @@ use std::io;
 use std::rc::Rc;
 use std::time::Instant;
 
+use actix_memberlist::discover::{JoinError, Refusal};
 use actix_memberlist::network::{Connection, Network};
-use actix_memberlist::{Config, JoinError, MemberState, Refusal};
+use actix_memberlist::{Config, MemberState};
 use bytes::Bytes;
 use memberlist_protocol::membership::{Member, NodeId};
 use memberlist_protocol::wire::message::{Alive, Message, Remembered, StateHeader};

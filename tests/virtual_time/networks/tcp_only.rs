@@ -1,8 +1,8 @@
 //! Membership in TCP-only mode, also together with members that use UDP.
 
+use actix_memberlist::Cluster;
 use actix_memberlist::MemberState::{Alive, Dead, Left};
 use actix_memberlist::testing::memory::Tap;
-use actix_memberlist::{Cluster, Config};
 use memberlist_tests::campaign::seeds;
 use memberlist_tests::log::Log;
 use memberlist_tests::networks::Environment::{MeshTcpOnly, Plain, TcpOnly};
