@@ -15,6 +15,7 @@ use memberlist_protocol::wire::message::{Alive, Message, Remembered, StateHeader
 use memberlist_protocol::wire::packet::header::Envelope;
 use memberlist_protocol::wire::state::State;
 use memberlist_protocol::wire::stream::StreamKind;
+use memberlist_tests::campaign::spawn;
 use memberlist_tests::log::Log;
 use memberlist_tests::malformed::packet;
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
@@ -75,11 +76,11 @@ async fn start_seed(world: &World, members: Vec<Remembered>) -> Rc<RefCell<Vec<R
     let endpoint = world.network.bind(members[0].alive.addr).await.unwrap();
     let members = Rc::new(RefCell::new(members));
     let listed = members.clone();
-    actix::spawn(async move {
+    spawn(async move {
         while let Ok((stream, _)) = poll_fn(|cx| endpoint.poll_accept(cx)).await {
             let members = listed.borrow().clone();
             // The node closes the stream whenever it needs nothing more.
-            actix::spawn(async move { drop(serve_push_pull(stream, &members).await) });
+            spawn(async move { drop(serve_push_pull(stream, &members).await) });
         }
     });
     members
