@@ -17,7 +17,6 @@ use crate::budgets::{Budgets, TOLERANCE};
 use crate::callgrind::Callgrind;
 use crate::figures::Rounded;
 use crate::operation::{CALLER, Operation};
-use crate::workload::COUNTED_CALLS;
 
 mod budgets;
 mod callgrind;
@@ -66,7 +65,10 @@ impl Options {
                 Long("process") => options.process = Some(parser.value()?.string()?),
                 Long("seed") => options.seeds.push(parser.value()?.parse()?),
                 Short('h') | Long("help") => {
-                    println!("{USAGE}\n  {}", Operation::ALL.map(Operation::name).join(", "));
+                    println!("{USAGE}");
+                    for names in Operation::ALL.map(Operation::name).chunks(7) {
+                        println!("  {}", names.join(", "));
+                    }
                     std::process::exit(0);
                 }
                 _ => return Err(argument.unexpected().into()),
@@ -129,7 +131,7 @@ fn measure(operations: &[Operation], profiles: Option<&Path>) -> Result<Budgets,
                 write(&dir.join(format!("{name}.{role}")), &profile)?;
             }
 
-            let figures = profile::parse(&profile, COUNTED_CALLS)?;
+            let figures = profile::parse(&profile, operation.size().counted_calls())?;
             let cells = figures.named().map(|(_, figure)| format!("{:>14}", Rounded(figure)));
             println!("{name:<16}{role:<8}{}", cells.concat());
             measured.set(name, role, figures);

@@ -3,33 +3,30 @@
 use std::time::Duration;
 
 use actix::Message;
-use actix_memberlist::{Cluster, ClusterBuilder, Config, PeerMessage};
+use actix_memberlist::{Address, Cluster, ClusterBuilder, Config, Key, PeerMessage};
 use actix_memberlist_services::Services;
 use actix_memberlist_services::rate_limit::RateLimiter;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
+use crate::operation::Operation;
 
 pub(crate) mod caller;
 pub(crate) mod server;
 
-/// The number of calls in flight. Each of these lanes has its own key or session, and makes one call in each round.
-const LANES: usize = 64;
+/// The number of calls in flight in most operations.
+pub(crate) const LANES: usize = 64;
 
 const PAYLOAD: [u8; 64] = [b'x'; 64];
 
-/// Enough rounds to fill a topic's buffer of 4,096 recent messages.
-const WARM_UP_ROUNDS: u64 = 80;
-const COUNTED_ROUNDS: u64 = 64;
-const ROUNDS: u64 = WARM_UP_ROUNDS + COUNTED_ROUNDS;
-
-pub(crate) const COUNTED_CALLS: u64 = COUNTED_ROUNDS * LANES as u64;
+/// The number of purchases in a large state, which has 100 KB of JSON.
+const CART_LEN: usize = 500;
 
 /// The timeout of each call, and of each step of the startup.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The name of the keyed actors, the topic and the rate limiter.
+/// The name of the keyed actors, the topic, the shared value and the rate limiter.
 const NAME: &str = "count";
 
 /// No key reaches this limit, because the caller remembers a refusal and then sends nothing.
@@ -38,10 +35,30 @@ const RATE_LIMIT: u32 = 1_000_000;
 /// The field of a session that each change increments.
 const VISITS: &str = "visits";
 
-fn node(role: &str) -> ClusterBuilder {
+/// The number of calls of an operation.
+#[derive(Clone, Copy)]
+pub(crate) struct Size {
+    /// The number of calls in flight. Each lane has its own key or session, and makes one call in each round.
+    pub(crate) lanes: usize,
+    pub(crate) warm_up_rounds: u64,
+    pub(crate) counted_rounds: u64,
+}
+
+impl Size {
+    pub(crate) fn counted_calls(self) -> u64 {
+        self.counted_rounds * self.lanes as u64
+    }
+
+    fn rounds(self) -> u64 {
+        self.warm_up_rounds + self.counted_rounds
+    }
+}
+
+fn node(operation: Operation, role: &str) -> Result<ClusterBuilder, Error> {
     // A process starts slowly under Valgrind, and must not be declared dead for that.
     let config = Config { frozen_host_limit: Some(TIMEOUT), ..Config::lan() };
-    Cluster::builder(role).config(config).bind_addr("127.0.0.1:0")
+    let builder = Cluster::builder(role).config(config).bind_addr("127.0.0.1:0");
+    Ok(if operation.is_encrypted() { builder.key(Key::from_bytes(&[7; 32])?) } else { builder })
 }
 
 fn rate_limiter(services: &Services) -> Result<RateLimiter, Error> {
@@ -81,6 +98,61 @@ impl Order {
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Bytes")]
 struct Echo(Bytes);
+
+/// A message as applications declare it, with an enum, an option and a list.
+#[derive(Clone, Message, PeerMessage, Serialize, Deserialize, PartialEq)]
+#[rtype(result = "()")]
+#[peer_message(json)]
+struct Purchase {
+    id: u64,
+    customer: String,
+    email: String,
+    status: Status,
+    quantity: u32,
+    price: f64,
+    is_gift: bool,
+    coupon: Option<String>,
+    created_at: u64,
+    tags: Vec<String>,
+}
+
+#[derive(Clone, Serialize, Deserialize, PartialEq)]
+enum Status {
+    Open,
+    Paid,
+}
+
+impl Purchase {
+    /// Returns a purchase of about 200 bytes of JSON.
+    fn sample() -> Self {
+        Self {
+            id: 4_815_162_342,
+            customer: "user-0000012345".into(),
+            email: "ann.lee@example.com".into(),
+            status: Status::Paid,
+            quantity: 3,
+            price: 19.99,
+            is_gift: false,
+            coupon: None,
+            created_at: 1_799_446_992_123,
+            tags: vec!["web".into(), "eu".into()],
+        }
+    }
+}
+
+/// A request that never gets a response.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "()")]
+struct Stall;
+
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "Address<Echo>")]
+struct EchoAddress;
+
+/// Returns the number of purchases in a state, and changes nothing.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "usize")]
+struct CartLen;
 
 /// Replaces the bytes in a kept state, and returns the number of changes so far.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]

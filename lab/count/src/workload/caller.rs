@@ -5,7 +5,10 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use actix_memberlist::{Cluster, Peer, PeerMessage, Until};
+use actix_memberlist::node_actor::SendTo;
+use actix_memberlist::{
+    AskError, Cluster, Json, MapOptions, Peer, PeerMessage, SendError, Until, handler_fn,
+};
 use actix_memberlist_services::session::ClusterSessionStore;
 use actix_memberlist_services::{Keyed, Services};
 use bytes::Bytes;
@@ -16,8 +19,9 @@ use tower_sessions_core::SessionStore;
 use tower_sessions_core::session::{Id, Record};
 
 use super::{
-    BeginCounting, COUNTED_CALLS, Change, Echo, EndCounting, LANES, Load, NAME, OpenSlots, Order, PAYLOAD,
-    Ping, RATE_LIMIT, ROUNDS, Remaining, TIMEOUT, VISITS, Visits, WARM_UP_ROUNDS, node, rate_limiter,
+    BeginCounting, CART_LEN, CartLen, Change, Echo, EchoAddress, EndCounting, LANES, Load, NAME, OpenSlots,
+    Order, PAYLOAD, Ping, Purchase, RATE_LIMIT, Remaining, Stall, TIMEOUT, VISITS, Visits, node,
+    rate_limiter,
 };
 use crate::operation::{CALLER, HANDLER, Operation};
 use crate::{Error, preload};
@@ -32,20 +36,35 @@ const SETTLING_TIME: Duration = Duration::from_secs(1);
 
 /// Makes the calls of `operation`, and returns when all processes have written their profiles.
 pub(crate) async fn run(operation: Operation, seeds: Vec<SocketAddr>) -> Result<(), Error> {
-    let node = node(CALLER).seeds(seeds).start().await?;
+    let node = node(operation, CALLER)?.seeds(seeds).start().await?;
     node.ready(Until::Members(operation.roles().len()), TIMEOUT).await?;
     let handler = node.peers().into_iter().find(|peer| peer.name() == HANDLER);
     let caller = Caller { operation, handler: handler.ok_or("the handler is not a member")?, node };
 
     match operation {
-        Operation::Send | Operation::SendToFunction => caller.send(Load(payload())).await,
+        Operation::Send | Operation::SendToFunction | Operation::SendConcurrent => {
+            caller.send(Load(payload())).await
+        }
         Operation::SendJson => caller.send(Order::sample()).await,
-        Operation::Ask => caller.ask().await,
+        Operation::SendStruct | Operation::SendEncrypted => caller.send_struct().await,
+        Operation::SendRecipient => caller.send_through_recipient().await,
+        Operation::SendTo => caller.send_through_node().await,
+        Operation::Ask => caller.ask(&caller.handler, payload()).await,
+        Operation::AskLoopback => caller.ask_loopback().await,
+        Operation::AskAddress => caller.ask_address().await,
+        Operation::AskThread => caller.ask_from_thread(),
+        Operation::AskRefused => caller.ask_while_full().await,
+        Operation::AskEncrypted => caller.ask(&caller.handler, binary_data(16 << 10)).await,
         Operation::Keyed => caller.ask_keyed().await,
         Operation::KeptState => caller.change_kept_state().await,
+        Operation::KeyedRead | Operation::KeptRead => caller.read_state().await,
         Operation::Topic => caller.publish().await,
+        Operation::MapRead => caller.read_map().await,
+        Operation::MapWrite => caller.write_map().await,
+        Operation::CellRead => caller.read_cell().await,
         Operation::SessionRead => caller.read_session().await,
         Operation::SessionChange => caller.change_session().await,
+        Operation::SessionCreate => caller.create_session().await,
         Operation::RateLimit => caller.check_rate_limit().await,
     }
 }
@@ -61,11 +80,92 @@ impl Caller {
         self.count(&mut [(); LANES], async |_, _| Ok(self.handler.send(&message)?.await?)).await
     }
 
-    async fn ask(&self) -> Result<(), Error> {
-        let echo = Echo(payload());
+    /// Clones the message, to be comparable with the next two calls, which take it by value.
+    async fn send_struct(&self) -> Result<(), Error> {
+        let purchase = Purchase::sample();
         self.count(&mut [(); LANES], async |_, _| {
-            let response = self.handler.ask(&echo, TIMEOUT).await?;
+            let sent = self.handler.send(&purchase.clone())?;
+            Ok(sent.await?)
+        })
+        .await
+    }
+
+    async fn send_through_recipient(&self) -> Result<(), Error> {
+        let recipient = self.handler.recipient::<Purchase>()?;
+        let purchase = Purchase::sample();
+        self.count(&mut [()], async |_, round| {
+            if ends_batch(round) {
+                recipient.send(purchase.clone()).await?;
+            } else {
+                recipient.do_send(purchase.clone());
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    async fn send_through_node(&self) -> Result<(), Error> {
+        let node = self.node.addr();
+        let request = SendTo { to: self.handler.id().clone(), message: Purchase::sample() };
+        self.count(&mut [()], async |_, round| {
+            if ends_batch(round) {
+                node.send(request.clone()).await??.await?;
+            } else {
+                node.do_send(request.clone());
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    async fn ask(&self, peer: &Peer, bytes: Bytes) -> Result<(), Error> {
+        let echo = Echo(bytes);
+        self.count(&mut vec![(); self.operation.size().lanes], async |_, _| {
+            let response = peer.ask(&echo, TIMEOUT).await?;
             ensure(response == echo.0, "the response differs from the request")
+        })
+        .await
+    }
+
+    async fn ask_loopback(&self) -> Result<(), Error> {
+        let _handler = self.node.serve(handler_fn(async |Echo(bytes)| bytes))?;
+        self.ask(&self.node.loopback(), payload()).await
+    }
+
+    async fn ask_address(&self) -> Result<(), Error> {
+        let remote = self.node.resolve(&self.handler.ask(&EchoAddress, TIMEOUT).await?);
+        let echo = Echo(payload());
+        self.count(&mut [()], async |_, _| {
+            let response = remote.ask(&echo, TIMEOUT).await?;
+            ensure(response == echo.0, "the response differs from the request")
+        })
+        .await
+    }
+
+    /// A thread without an arbiter cannot take over the connection, so each call passes through the node's thread.
+    fn ask_from_thread(&self) -> Result<(), Error> {
+        let ask = || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            runtime.block_on(self.ask(&self.handler, payload()))
+        };
+        let result =
+            std::thread::scope(|scope| scope.spawn(|| ask().map_err(|error| error.to_string())).join());
+        Ok(result.map_err(|_| "the calling thread has panicked")??)
+    }
+
+    async fn ask_while_full(&self) -> Result<(), Error> {
+        let mut pending = Vec::new();
+        loop {
+            let mut request = Box::pin(self.handler.ask(&Stall, TIMEOUT));
+            if request.as_mut().now_or_never().is_some() {
+                break;
+            }
+            pending.push(request);
+        }
+
+        self.count(&mut [()], async |_, _| {
+            let result = self.handler.ask(&Stall, TIMEOUT).now_or_never();
+            ensure(matches!(result, Some(Err(AskError::Send(SendError::Full)))), "a request was not refused")
         })
         .await
     }
@@ -90,6 +190,14 @@ impl Caller {
         .await
     }
 
+    async fn read_state(&self) -> Result<(), Error> {
+        let (actors, mut keys) = self.keys_of_handler().await?;
+        self.count(&mut keys, async |key, _| {
+            ensure(actors.at(key).ask(&CartLen, TIMEOUT).await? == CART_LEN, "a state is incomplete")
+        })
+        .await
+    }
+
     async fn publish(&self) -> Result<(), Error> {
         let topic = Services::start(&self.node).await?.topic::<Load>(NAME);
         let load = Load(payload());
@@ -98,6 +206,44 @@ impl Caller {
 
         self.count(&mut [(); LANES], async |_, _| {
             ensure(is_delivered().await?, "a message reached no subscriber")
+        })
+        .await
+    }
+
+    async fn read_map(&self) -> Result<(), Error> {
+        let map = self.node.shared_map_with::<String, Bytes>(NAME, MapOptions::new()).await?;
+        for key in candidate_keys() {
+            map.insert(key, payload())?;
+        }
+
+        let mut keys: Vec<_> = candidate_keys().take(LANES).collect();
+        self.count(&mut keys, async |key, _| {
+            ensure(map.get(key.as_str()).is_some_and(|value| value == PAYLOAD[..]), "a value is wrong")
+        })
+        .await
+    }
+
+    async fn write_map(&self) -> Result<(), Error> {
+        let map = self.node.shared_map_with::<String, Bytes>(NAME, MapOptions::new()).await?;
+        let value = payload();
+        let mut keys: Vec<_> = candidate_keys().take(LANES).enumerate().collect();
+        self.count(&mut keys, async |(lane, key), _| {
+            end_burst_if(*lane == 0)?;
+            map.insert(key.clone(), value.clone())?;
+            ensure(map.flush(TIMEOUT).await.is_complete(), "a flush is incomplete")
+        })
+        .await
+    }
+
+    async fn read_cell(&self) -> Result<(), Error> {
+        let cell = self.node.shared_cell_with(NAME, MapOptions::new()).await?;
+        let purchases = vec![Purchase::sample(); 25];
+        cell.set(Json(purchases.clone()))?;
+        self.count(&mut [()], async |_, _| {
+            ensure(
+                cell.get().is_some_and(|Json(read)| read.len() == purchases.len()),
+                "a value is incomplete",
+            )
         })
         .await
     }
@@ -118,21 +264,30 @@ impl Caller {
         let (store, mut sessions) = self.create_sessions().await?;
         let first = sessions[0].id;
         self.count(&mut sessions, async |session, round| {
-            // A round takes about this long without Valgrind. If no time passed, the writes would count as one
-            // burst, after which the shared map pauses.
-            if session.id == first {
-                preload::advance_clocks()?;
-            }
+            end_burst_if(session.id == first)?;
             *session.data.get_mut(VISITS).ok_or("a session is incomplete")? = round.into();
             Ok(store.save(session).await?)
         })
         .await?;
 
+        let rounds = self.operation.size().rounds();
         for session in sessions {
             let visits = self.handler.ask(&Visits(session.id.0), TIMEOUT).await?;
-            ensure(visits == Some(ROUNDS), "the other replica lacks the last change of a session")?;
+            ensure(visits == Some(rounds), "the other replica lacks the last change of a session")?;
         }
         Ok(())
+    }
+
+    async fn create_session(&self) -> Result<(), Error> {
+        let (store, sessions) = self.create_sessions().await?;
+        let mut lanes: Vec<_> = sessions.into_iter().enumerate().collect();
+        self.count(&mut lanes, async |(lane, session), _| {
+            end_burst_if(*lane == 0)?;
+            let previous = session.id;
+            store.create(session).await?;
+            ensure(session.id != previous, "a login has reused a session")
+        })
+        .await
     }
 
     async fn check_rate_limit(&self) -> Result<(), Error> {
@@ -164,9 +319,10 @@ impl Caller {
         })
         .await?;
 
+        let rounds = self.operation.size().rounds();
         for key in keys {
             let remaining = self.handler.ask(&Remaining(key), TIMEOUT).await?.map(u64::from);
-            ensure(remaining == Some(remaining_after(ROUNDS)), "the handler has not counted every check")?;
+            ensure(remaining == Some(remaining_after(rounds)), "the handler has not counted every check")?;
         }
         Ok(())
     }
@@ -189,7 +345,7 @@ impl Caller {
         .await?;
 
         let is_on_handler = |key: &String| actors.at(key).node().as_ref() == Some(self.handler.id());
-        let keys = candidate_keys().filter(is_on_handler).take(LANES).collect();
+        let keys = candidate_keys().filter(is_on_handler).take(self.operation.size().lanes).collect();
         Ok((actors, keys))
     }
 
@@ -212,7 +368,8 @@ impl Caller {
         lanes: &mut [L],
         call: impl AsyncFn(&mut L, u64) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        ensure(lanes.len() == LANES, "the handler owns too few keys")?;
+        let size = self.operation.size();
+        ensure(lanes.len() == size.lanes, "the handler owns too few keys")?;
         let mut peers = self.node.peers();
         peers.retain(|peer| self.operation.counted_roles().contains(&peer.name()));
         peers.sort_by(|left, right| left.name().cmp(right.name()));
@@ -226,23 +383,28 @@ impl Caller {
 
         // A thread joins the turns, and starts Callgrind's instrumentation, only when it has to wait.
         self.handler.ask(&Ping, TIMEOUT).await?;
-        run_rounds(lanes, 1, WARM_UP_ROUNDS, &call).await?;
+        run_rounds(lanes, 1, size.warm_up_rounds, &call).await?;
 
         for peer in &peers {
             peer.ask(&BeginCounting, TIMEOUT).await??;
         }
         preload::dump_profile()?;
-        run_rounds(lanes, WARM_UP_ROUNDS + 1, ROUNDS, &call).await?;
+        // A profile without a clock read counts as invalid, and some calls read no clock.
+        std::hint::black_box(Instant::now());
+        run_rounds(lanes, size.warm_up_rounds + 1, size.rounds(), &call).await?;
         preload::dump_profile()?;
 
         for peer in &peers {
             let received = peer.ask(&EndCounting, TIMEOUT).await??;
             if self.operation.is_one_way() {
-                ensure(received.loads == COUNTED_CALLS, "the handler has not handled every message once")?;
+                ensure(
+                    received.loads == size.counted_calls(),
+                    "the handler has not handled every message once",
+                )?;
             }
-            // This shows that each change has reached the backup or the other replica. A check has no payload.
-            if self.operation != Operation::RateLimit {
-                let has_payloads = received.bytes >= COUNTED_CALLS * PAYLOAD.len() as u64;
+            // This shows that each change has reached the backup or the other replica.
+            if self.operation.has_payload() {
+                let has_payloads = received.bytes >= size.counted_calls() * PAYLOAD.len() as u64;
                 ensure(has_payloads, &format!("the {} has not received every payload", peer.name()))?;
             }
         }
@@ -267,6 +429,17 @@ async fn run_rounds<L>(
     Ok(())
 }
 
+/// `do_send` never waits, so its lane awaits one message in each batch, which limits the messages in flight.
+fn ends_batch(round: u64) -> bool {
+    round.is_multiple_of(LANES as u64)
+}
+
+/// Advances the clocks by about the time that a round takes without Valgrind. If no time passed, the writes would
+/// count as one burst, after which the shared map pauses.
+fn end_burst_if(is_first_lane: bool) -> Result<(), Error> {
+    if is_first_lane { preload::advance_clocks() } else { Ok(()) }
+}
+
 async fn wait_for<T>(what: &str, attempt: impl AsyncFn() -> Result<Option<T>, Error>) -> Result<T, Error> {
     let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
@@ -284,6 +457,12 @@ fn candidate_keys() -> impl Iterator<Item = String> {
 
 fn payload() -> Bytes {
     Bytes::copy_from_slice(&PAYLOAD)
+}
+
+/// Returns bytes in which all values are equally frequent, as in a compressed file.
+fn binary_data(len: usize) -> Bytes {
+    let byte = |index: usize| (index.pow(2).wrapping_mul(0x9e37_79b9) >> 16) as u8;
+    (0..len).map(byte).collect()
 }
 
 fn ensure(condition: bool, problem: &str) -> Result<(), Error> {

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use actix::prelude::*;
-use actix_memberlist::{Cluster, handler_fn};
+use actix_memberlist::{Cluster, MapOptions, concurrent_handler_fn, handler_fn};
 use actix_memberlist_services::session::ClusterSessionStore;
 use actix_memberlist_services::{Keyed, Services, TopicEvent};
 use bytes::Bytes;
@@ -15,8 +15,8 @@ use tower_sessions_core::SessionStore;
 use tower_sessions_core::session::Id;
 
 use super::{
-    BeginCounting, Change, Echo, EndCounting, Load, NAME, OpenSlots, Order, PAYLOAD, Ping, Received,
-    Remaining, VISITS, Visits, node, rate_limiter,
+    BeginCounting, CART_LEN, CartLen, Change, Echo, EchoAddress, EndCounting, LANES, Load, NAME, OpenSlots,
+    Order, PAYLOAD, Ping, Purchase, Received, Remaining, Stall, VISITS, Visits, node, rate_limiter,
 };
 use crate::operation::Operation;
 use crate::{Error, preload};
@@ -28,8 +28,14 @@ thread_local! {
 
 /// Serves `operation` until the process is ended.
 pub(crate) async fn run(operation: Operation, role: &str, seeds: Vec<SocketAddr>) -> Result<(), Error> {
-    let node = node(role).seeds(seeds).serve(handler_fn(async |Ping| ())).start().await?;
-    let receiver = Receiver { node: node.clone(), order: Order::sample(), bytes_before: 0 }.start();
+    let node = node(operation, role)?.seeds(seeds).serve(handler_fn(async |Ping| ())).start().await?;
+    let receiver = Receiver {
+        node: node.clone(),
+        order: Order::sample(),
+        purchase: Purchase::sample(),
+        bytes_before: 0,
+    }
+    .start();
     let _begin = node.serve::<BeginCounting>(receiver.clone().recipient())?;
     let _end = node.serve::<EndCounting>(receiver.clone().recipient())?;
 
@@ -39,7 +45,25 @@ pub(crate) async fn run(operation: Operation, role: &str, seeds: Vec<SocketAddr>
         Operation::SendToFunction => {
             serve(&node, node.serve(handler_fn(async |load: Load| count_load(&load)))?).await
         }
-        Operation::Ask => serve(&node, node.serve::<Echo>(receiver.recipient())?).await,
+        Operation::SendConcurrent => {
+            let handler = concurrent_handler_fn(LANES, async |load: Load| count_load(&load));
+            serve(&node, node.serve(handler)?).await
+        }
+        Operation::SendStruct | Operation::SendEncrypted | Operation::SendRecipient | Operation::SendTo => {
+            serve(&node, node.serve::<Purchase>(receiver.recipient())?).await
+        }
+        Operation::Ask | Operation::AskThread | Operation::AskEncrypted => {
+            serve(&node, node.serve::<Echo>(receiver.recipient())?).await
+        }
+        Operation::AskLoopback | Operation::MapRead | Operation::CellRead => serve(&node, ()).await,
+        Operation::AskAddress => {
+            let exposed = node.expose::<Echo>(receiver.recipient())?;
+            let address = exposed.address();
+            serve(&node, node.serve(handler_fn(async move |EchoAddress| address.clone()))?).await
+        }
+        Operation::AskRefused => {
+            serve(&node, node.serve(handler_fn(async |Stall| std::future::pending().await))?).await
+        }
         Operation::Keyed => {
             let services = Services::start(&node).await?;
             let actors = services.keyed(NAME, async |_| Ok(Entity::default())).handles::<Echo>();
@@ -50,11 +74,23 @@ pub(crate) async fn run(operation: Operation, role: &str, seeds: Vec<SocketAddr>
             let actors = services.keyed(NAME, async |_| Ok(Entity::default())).handles::<Change>();
             host(&node, actors.keep_state().keep_for(Duration::from_secs(3600)).start()?).await
         }
+        Operation::KeyedRead | Operation::KeptRead => {
+            let services = Services::start(&node).await?;
+            let cart = async |_| Ok(Cart(vec![Purchase::sample(); CART_LEN]));
+            let mut actors = services.keyed(NAME, cart).handles::<CartLen>();
+            if operation == Operation::KeptRead {
+                actors = actors.keep_state().keep_for(Duration::from_hours(1));
+            }
+            host(&node, actors.start()?).await
+        }
+        Operation::MapWrite => {
+            serve(&node, node.shared_map_with::<String, Bytes>(NAME, MapOptions::new()).await?).await
+        }
         Operation::Topic => {
             let services = Services::start(&node).await?;
             serve(&node, services.topic::<Load>(NAME).subscribe(receiver.recipient())?).await
         }
-        Operation::SessionRead | Operation::SessionChange => {
+        Operation::SessionRead | Operation::SessionChange | Operation::SessionCreate => {
             let store = ClusterSessionStore::open(&node).await?;
             let visits = handler_fn(async move |Visits(id)| {
                 store.load(&Id(id)).await.ok()??.data.get(VISITS)?.as_u64()
@@ -97,8 +133,9 @@ fn count_if(is_complete: bool) {
 /// Handles plain messages, topic messages and the caller's commands.
 struct Receiver {
     node: Cluster,
-    /// The order that the caller sends.
+    /// The order and the purchase that the caller sends.
     order: Order,
+    purchase: Purchase,
     bytes_before: u64,
 }
 
@@ -119,6 +156,14 @@ impl Handler<Order> for Receiver {
 
     fn handle(&mut self, order: Order, _: &mut Context<Self>) {
         count_if(order == self.order);
+    }
+}
+
+impl Handler<Purchase> for Receiver {
+    type Result = ();
+
+    fn handle(&mut self, purchase: Purchase, _: &mut Context<Self>) {
+        count_if(purchase == self.purchase);
     }
 }
 
@@ -186,5 +231,21 @@ impl Handler<Change> for Entity {
         self.bytes = bytes;
         self.changes += 1;
         self.changes
+    }
+}
+
+/// A keyed actor with a large state.
+#[derive(Serialize, Deserialize)]
+struct Cart(Vec<Purchase>);
+
+impl Actor for Cart {
+    type Context = Context<Self>;
+}
+
+impl Handler<CartLen> for Cart {
+    type Result = usize;
+
+    fn handle(&mut self, _: CartLen, _: &mut Context<Self>) -> usize {
+        self.0.len()
     }
 }
