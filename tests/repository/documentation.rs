@@ -235,12 +235,14 @@ fn names_settings_and_metrics_in_the_manual_exist() {
     let mut count = 0;
     for page in manual() {
         let text = read(&root().join(&page));
+        // The upgrade steps name the items that have been removed.
+        let has_current_names = page != "docs/operations/upgrading.md";
         for word in quoted(&prose(&text)) {
             let is_path = word.split_once("::").is_some_and(|(first, rest)| {
                 first.starts_with(char::is_uppercase)
                     && rest.chars().all(|c| c.is_alphanumeric() || "_:".contains(c))
             });
-            if is_path && !foreign.iter().any(|name| word.starts_with(name)) {
+            if is_path && has_current_names && !foreign.iter().any(|name| word.starts_with(name)) {
                 assert!(is_declared(word, &names), "{page}: {word}");
                 count += 1;
             }

@@ -148,8 +148,7 @@ fn join_fails_if_the_seed_is_too_old() {
         start_seed(&world, vec![peer(2, TOO_OLD)]).await;
 
         let error = world.nodes[0].join(&[&seed(2)]).await.unwrap_err();
-        let JoinError::NoneReached(failures) = &error else { panic!("{error}") };
-        assert_eq!(failures[0].1, JoinError::Refused(Refusal::TooOld("peer2".into())));
+        assert_eq!(error, JoinError::Refused(Refusal::TooOld("peer2".into())));
         assert!(error.to_string().contains(ADVICE), "{error}");
 
         world.nodes[0].join(&[&seed(1)]).await.unwrap();

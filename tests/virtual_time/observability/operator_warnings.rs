@@ -96,8 +96,8 @@ fn nodes_of_another_version_are_each_named_with_their_versions() {
         one_for_each(&refused, 1, "addr=", ":7946");
         for (i, line) in refused.iter().enumerate() {
             assert!(line.fields.contains("peer=n0"), "{i}: {line:?}");
-            let versions = "the peer uses protocol 1 (supports 1 to 5), delegate 3 (supports 2 to 4); this node \
-                uses protocol 1 (supports 1 to 5), delegate 0";
+            let versions = "the peer uses protocol 1 (supports 1 to 6), delegate 3 (supports 2 to 4); this node \
+                uses protocol 1 (supports 1 to 6), delegate 0";
             assert!(line.fields.contains(versions), "{line:?}");
         }
     });

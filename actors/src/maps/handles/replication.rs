@@ -6,7 +6,7 @@ macro_rules! replication_methods {
     ($handle:ident $(<$($element:ident),+>)?) => {
         impl$(<$($element),+>)? $handle$(<$($element),+>)? {
             /// Returns whether the local copy has completed its initial sync.
-            pub fn sync_state(&self) -> $crate::shared_values::SyncState {
+            pub fn sync_state(&self) -> $crate::public_types::replication::SyncState {
                 self.local_map().sync_state()
             }
 
@@ -47,7 +47,7 @@ macro_rules! replication_methods {
             /// # }
             /// ```
             #[doc(alias = "read_your_writes")]
-            pub async fn flush(&self, within: std::time::Duration) -> $crate::shared_values::FlushReport {
+            pub async fn flush(&self, within: std::time::Duration) -> $crate::public_types::replication::FlushReport {
                 self.local_map().flush(within).await
             }
 
@@ -64,7 +64,7 @@ macro_rules! replication_methods {
             /// All clones of this handle are closed too: reads find no entries, and writes fail with
             /// [`ShareError::Closed`](crate::ShareError::Closed). Dropping the handles does not close a
             /// value.
-            pub async fn close(&self, within: std::time::Duration) -> $crate::shared_values::FlushReport {
+            pub async fn close(&self, within: std::time::Duration) -> $crate::public_types::replication::FlushReport {
                 self.local_map().close(within).await
             }
 
@@ -73,8 +73,8 @@ macro_rules! replication_methods {
             ///
             /// Create the [`Watcher`](crate::shared_values::Watcher) once, outside of any loop. A new watcher misses the changes that
             /// were made before it.
-            pub fn watch(&self) -> $crate::shared_values::Watcher {
-                $crate::shared_values::Watcher::new(self.local_map())
+            pub fn watch(&self) -> $crate::maps::handles::Watcher {
+                $crate::maps::handles::Watcher::new(self.local_map())
             }
         }
 

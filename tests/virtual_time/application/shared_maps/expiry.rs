@@ -170,20 +170,25 @@ fn close_hands_off_the_copy_and_frees_its_name() {
 fn counter_that_restarts_have_filled_warns_and_can_be_replaced() {
     Log::of(async |log| {
         let mut world = World::cluster(9, Config::lan(), 1).await;
-        let small = || MapOptions::new().max_bytes(1000);
+        let small = || MapOptions::new().max_bytes(2000);
         let old = world.nodes[0].shared_counter_with("visits/1", small()).await.unwrap();
-        for i in 1..=10 {
-            join(&mut world).await.shared_counter_with("visits/1", small()).await.unwrap().add(1).unwrap();
-            world.nodes[i].leave(secs(5)).await.unwrap();
-            world.kill(i).await;
-            assert_eq!(log.with("80 % of its budget").is_empty(), i < 8, "after {i} restarts");
+        let has_warned = || !log.with("80 % of its budget").is_empty();
+        let mut restarts = 0;
+        while join(&mut world).await.shared_counter_with("visits/1", small()).await.unwrap().add(1).is_ok() {
+            restarts += 1;
+            world.nodes[restarts].leave(secs(5)).await.unwrap();
+            world.kill(restarts).await;
+            let bytes = world.nodes[0].metrics().maps["visits/1"].bytes;
+            assert!(bytes <= 2000, "{bytes} bytes");
+            assert_eq!(has_warned(), bytes >= 1600, "with {bytes} bytes");
         }
+        assert!(has_warned());
         assert!(matches!(old.add(1), Err(ShareError::Full { .. })));
         let total = old.get();
         old.close(secs(1)).await;
         let new = world.nodes[0].shared_counter_with("visits/2", small()).await.unwrap();
         new.add(total + 1).unwrap();
-        assert_eq!(new.get(), 11);
+        assert_eq!(new.get(), restarts as i64 + 1);
     });
 }
 

@@ -67,7 +67,7 @@ fn nonsense(id: &NodeId, there: &NodeId) -> Vec<(&'static str, Vec<u8>, &'static
         ("a KIND that is too long", corrupted(14, 255), "kind"),
         ("a KIND that is no text", corrupted(15, 0xff), "name"),
         ("a number that is cut", framed(&message[4..10]), "truncated"),
-        ("a question without its time", framed(&[&[2, 1][..], &[0; 9], &[1, 2]].concat()), "truncated"),
+        ("a question without its time", framed(&[&[7, 1][..], &[0; 9], &[1, 2]].concat()), "truncated"),
     ]
 }
 
