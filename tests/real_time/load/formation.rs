@@ -12,7 +12,7 @@ use tokio::time::Instant;
 async fn cluster(config: &Config, n: usize) -> (Vec<Cluster>, Duration) {
     let mut nodes = Vec::new();
     for i in 0..n {
-        let node = Cluster::builder(format!("n{i}")).config(config.clone()).bind(([127, 0, 0, 1], 0).into());
+        let node = Cluster::builder(format!("n{i}")).config(config.clone()).bind_addr("127.0.0.1:0");
         nodes.push(node.start().await.expect("a node starts"));
     }
 

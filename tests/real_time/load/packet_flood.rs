@@ -59,7 +59,7 @@ const PACKETS_PER_KIND: usize = 200;
 /// Returns a builder for a node with a label and an optional key.
 fn node(name: &str, key: Option<&Key>) -> ClusterBuilder {
     let loopback = SocketAddr::from(([127, 0, 0, 1], 0));
-    let builder = Cluster::builder(name).config(Config::lan()).label(LABEL).bind(loopback);
+    let builder = Cluster::builder(name).config(Config::lan()).label(LABEL).bind_addr(loopback);
     match key {
         Some(key) => builder.key(key.clone()),
         None => builder,

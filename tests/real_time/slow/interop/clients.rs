@@ -22,7 +22,7 @@ fn free_addr(host: Ipv4Addr) -> SocketAddr {
 
 /// Starts a node and joins it through `seed`. A node whose name starts with `tagged` gets a tag.
 async fn start(name: &str, config: Config, seed: SocketAddr) -> Cluster {
-    let node = Cluster::builder(name).config(config).bind((seed.ip(), 0).into());
+    let node = Cluster::builder(name).config(config).bind_addr((seed.ip(), 0));
     let node = if name.starts_with("tagged") { node.tag("role", "cache") } else { node };
     let node = node.start().await.unwrap();
     // The seed may still be starting.

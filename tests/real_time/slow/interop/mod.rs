@@ -86,8 +86,7 @@ struct Node {
 
 impl Node {
     async fn start(name: &str, options: &ClusterOptions) -> Self {
-        let mut builder =
-            Cluster::builder(name).config(options.config.clone()).bind((options.host, 0).into());
+        let mut builder = Cluster::builder(name).config(options.config.clone()).bind_addr((options.host, 0));
         builder = builder.label(options.label);
         if let Some(ring) = &options.ring {
             builder = builder.keyring(ring.clone());
@@ -428,7 +427,7 @@ fn key_rotation_under_traffic_loses_no_member() {
                     }
                 } else {
                     for go_node in &mut go_nodes {
-                        go_node.tell(&format!("{command} {}", HEXLOWER.encode(&key.as_bytes()))).await;
+                        go_node.tell(&format!("{command} {}", HEXLOWER.encode(key.as_bytes()))).await;
                     }
                 }
                 let text = format!("b:{command} {is_rust_turn}");
