@@ -6,6 +6,7 @@ use std::marker::PhantomData;
 
 use actix::Message;
 use actix_memberlist::{MessageType, PeerMessage};
+#[cfg(feature = "voter")]
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
