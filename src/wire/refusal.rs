@@ -57,7 +57,7 @@ pub enum Refusal {
     Vetoed(String),
     /// The named node runs a release that is too old. It is the peer, or a live member of the peer's cluster. The
     /// peer receives this refusal as [`Vetoed`](Self::Vetoed), because an old release can display only that text.
-    #[error("node \"{}\" runs a release that is too old; upgrade it to 0.1.7 first", text::name(.0))]
+    #[error("node {} runs a release that is too old; upgrade it to 0.1.7 first", text::name(.0))]
     TooOld(Name),
 }
 

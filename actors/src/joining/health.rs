@@ -5,6 +5,8 @@ use std::cmp::Ordering;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use memberlist_protocol::membership::Name;
+
 /// The time within which correctly configured replicas find their cluster. It allows for a DNS cache of 30 s, the
 /// pause between two searches, and the search period.
 pub const START_PERIOD: Duration = Duration::from_secs(60);
@@ -33,6 +35,8 @@ pub enum JoinHealth {
     },
     /// A member already has the node's name.
     NameTaken,
+    /// The named seed or member of its cluster runs a release that is too old.
+    TooOld(Name),
     /// A seed refuses the node for another reason, or refuses one of its peers.
     Refused,
     /// Peers cannot reach the node.
@@ -92,6 +96,9 @@ impl JoinHealth {
     pub fn advice(&self) -> Option<&'static str> {
         match self {
             Self::NameTaken => Some("Stop this node, or give it a unique name."),
+            Self::TooOld(_) => {
+                Some("Upgrade the old node to 0.1.7, or stop it. This node then joins by itself.")
+            }
             Self::Refused => Some("The log of the refusing seed names the reason."),
             Self::NotInDns => Some(
                 "Check the spelling of the seeds, and that DNS also lists unready replicas \

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
+use actix_memberlist::discover::Refusal;
 use actix_memberlist::internal::{
     DNS_ADVICE, JoinHealth, OddSide, absent_seeds, has_dns_failure, is_only_seed, is_stopping, lacks_seeds,
 };
@@ -26,6 +27,11 @@ pub(super) fn failure(node: &Cluster, health: &JoinHealth) -> Option<Finding> {
         JoinHealth::Mismatch { odd_side, seeds, why } => {
             let seed_names: Vec<_> = seeds.iter().map(|seed| name_or_address(&view, *seed)).collect();
             return Some(describe_mismatch(*odd_side, &view, &seed_names, why));
+        }
+        JoinHealth::TooOld(name) => {
+            let text = format!("{} cannot join: {}", view.local().name(), Refusal::TooOld(name.clone()));
+            let advice = health.advice().map(str::to_owned);
+            return Some(Finding { advice, ..finding(Kind::Join, text).blaming(&[name]) });
         }
         JoinHealth::Left | JoinHealth::Unreachable | JoinHealth::NameTaken => vec![view.local().name()],
         JoinHealth::Refused | JoinHealth::NotInDns | JoinHealth::DnsFails | JoinHealth::SeedsDown(_) => {

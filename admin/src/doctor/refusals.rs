@@ -25,6 +25,11 @@ const MAX_REFUSED: usize = 10;
 /// Returns one finding for each peer that this node still refuses. If this node's own settings are more likely to
 /// be wrong, returns a single finding about that instead. `refused` has the most frequently refused peer first.
 pub(super) fn findings(node: &Cluster, health: &JoinHealth, refused: &[RefusedPeer]) -> Vec<Finding> {
+    // The node then refuses every seed of that cluster, but only the old node is at fault, and has its own finding.
+    if matches!(health, JoinHealth::TooOld(_)) {
+        return Vec::new();
+    }
+
     let described = describe_current_refusals(&node.view(), refused);
 
     // A duplicate name is not a mismatch of settings, so only the other refusals can suggest that this node is wrong.

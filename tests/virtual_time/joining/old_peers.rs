@@ -27,7 +27,7 @@ use super::names;
 const TOO_OLD: u8 = 4;
 const BASELINE: u8 = 5;
 
-const ADVICE: &str = r#"node "peer2" runs a release that is too old; upgrade it to 0.1.7 first"#;
+const ADVICE: &str = "node peer2 runs a release that is too old; upgrade it to 0.1.7 first";
 
 /// Returns settings without probes, to which the mocks would not respond.
 fn config() -> Config {
@@ -158,7 +158,7 @@ fn join_fails_if_the_seed_is_too_old() {
 
 #[test]
 fn node_stays_unready_while_its_seed_lists_a_member_that_is_too_old() {
-    paused(async {
+    Log::of(async |log| {
         let mut world = World::new(1, config());
         let members = vec![peer(1, BASELINE), peer(2, TOO_OLD)];
         let listed = start_seed(&world, members.clone()).await;
@@ -171,6 +171,8 @@ fn node_stays_unready_while_its_seed_lists_a_member_that_is_too_old() {
         assert_eq!(world.wait_until(secs(120), is_ready).await, None);
         let join_state = world.nodes[0].join_state().to_string();
         assert!(join_state.contains("peer2") && join_state.contains("upgrade it to 0.1.7"), "{join_state}");
+        let warnings = log.with("Upgrade the old node");
+        assert!(!warnings.is_empty() && log.with("Correct the key").is_empty(), "{warnings:?}");
 
         listed.borrow_mut()[1] = peer(2, BASELINE);
         world.wait_until(secs(30), is_ready).await.unwrap();

@@ -90,12 +90,18 @@ impl AttemptsState {
         JoinHealth::SeedsDown(distinct_addrs.iter().copied().collect())
     }
 
-    /// Diagnoses a refusal as precisely as possible: a taken name, a setting that differs, or any other reason.
+    /// Diagnoses a refusal as precisely as possible: a taken name, an old release, a setting that differs, or any other
+    /// reason.
     fn health_of_refused_node(&self, view: &View) -> JoinHealth {
         let mut refusals: SortedMap<_, _> = self.all_results().flat_map(|result| result.refusals()).collect();
         // A seed that objects to the name has accepted all other settings.
         if refusals.values().any(|error| **error == JoinError::Refused(Refusal::NameTaken)) {
             return JoinHealth::NameTaken;
+        }
+        for error in refusals.values() {
+            if let JoinError::Refused(Refusal::TooOld(name)) = error {
+                return JoinHealth::TooOld(name.clone());
+            }
         }
 
         // Keep only the refusals that are due to a setting. A seed that is a member by now has been corrected since
@@ -126,9 +132,9 @@ impl AttemptsState {
 /// Describes the setting that differs, if that is the reason for the error.
 fn describe_mismatch(error: &JoinError) -> Option<String> {
     match error {
-        JoinError::Refused(
-            refusal @ (Refusal::Key | Refusal::Label | Refusal::Version | Refusal::TooOld(_) | Refusal::Wire),
-        ) => Some(refusal.to_string()),
+        JoinError::Refused(refusal @ (Refusal::Key | Refusal::Label | Refusal::Version | Refusal::Wire)) => {
+            Some(refusal.to_string())
+        }
         JoinError::Tls(..) => Some(error.to_string()),
         _ => None,
     }

@@ -50,7 +50,7 @@ impl Notice {
             JoinHealth::NotInDns => Self::NotInDns,
             JoinHealth::SeedsDown(_) | JoinHealth::DnsFails => Self::MayBeCutOff,
             JoinHealth::Mismatch { odd_side, .. } => Self::Refused(Some(*odd_side)),
-            JoinHealth::NameTaken | JoinHealth::Refused => Self::Refused(None),
+            JoinHealth::NameTaken | JoinHealth::TooOld(_) | JoinHealth::Refused => Self::Refused(None),
             // These have log lines of their own.
             JoinHealth::Healthy | JoinHealth::Left | JoinHealth::Unreachable | JoinHealth::PeersDead => {
                 return None;
