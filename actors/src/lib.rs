@@ -16,7 +16,7 @@
 //! | task | usual way | when you need more |
 //! |---|---|---|
 //! | configure and start | [`ClusterBuilder::from_env`], then [`start`](ClusterBuilder::start) | [`Cluster::builder`] with a [`Config`] preset, [`bind_addr`](ClusterBuilder::bind_addr) and [`key`](ClusterBuilder::key) |
-//! | join a cluster | [`ClusterBuilder::seeds`] | [`discover`] for other seed sources; [`Cluster::join`] for a single attempt; a custom [`Resolver`] |
+//! | join a cluster | [`ClusterBuilder::seeds`] | [`discover`] for other seed sources; [`Cluster::join`] for a single attempt; a custom [`Resolver`](discover::Resolver) |
 //! | report readiness | [`Cluster::readiness`] | [`Cluster::add_readiness_check`]; [`Cluster::ready`] to wait for members; [`Cluster::join_state`] |
 //! | list members | [`Cluster::view`] | [`Cluster::why`] for a member's suspicion history |
 //! | follow membership changes | [`Cluster::subscribe`] | [`Cluster::events`] for a stream; [`Cluster::subscribe_node`] for events about the local node |
@@ -32,7 +32,7 @@
 //! | handle messages without an actor | [`handler_fn`] | [`concurrent_handler_fn`], [`channel()`] |
 //! | send to one member | [`Peer::ask`], [`Peer::send`] | [`Peer::cast`] for datagrams; [`Peer::upload`] for streams |
 //! | send to all members | [`Topic::publish`]†; [`Cluster::ask_all`] for queries | [`Cluster::broadcast`] for best-effort notifications; [`Cluster::send_all`] to select the receivers |
-//! | share state | [`SharedMap`], [`SharedSet`], [`SharedCell`], [`SharedCounter`] | [`Shared`] for a custom CRDT |
+//! | share state | [`SharedMap`], [`SharedSet`], [`SharedCell`], [`SharedCounter`] | [`Shared`](shared_values::Shared) for a custom CRDT |
 //! | publish facts about a node | [`ClusterBuilder::tag`] | [`Cluster::set_tag`] and [`Cluster::remove_tag`] to change tags at runtime |
 //! | run work on one node | [`Services::schedule`]†, [`Services::while_claimed`]† | [`Services::fenced`]† for fencing; [`Services::claim`]† for an actor |
 //!
@@ -56,12 +56,12 @@
 //! | in Go | in this crate |
 //! |---|---|
 //! | `NodeMeta` | [`ClusterBuilder::meta`], [`Cluster::set_meta`] |
-//! | `NotifyMsg` | [`Cluster::serve_bytes`] with [`UserBytes`] |
+//! | `NotifyMsg` | [`Cluster::serve_bytes`] with [`UserBytes`](delegate_hooks::UserBytes) |
 //! | `SendBestEffort`, `SendReliable`, `SendToAddress` | [`Peer::cast_bytes`], [`Peer::send_bytes`], [`Cluster::send_to_address`] |
 //! | `GetBroadcasts`, `Invalidates` | [`Cluster::broadcast_bytes`] with [`Broadcast`] |
 //! | `LocalState`, `MergeRemoteState` | [`Cluster::share`] with [`SharedState`] |
 //! | `EventDelegate`, `ConflictDelegate` | [`Cluster::subscribe`] with [`MemberEvent`] |
-//! | `AliveDelegate`, `MergeDelegate` | [`ClusterBuilder::admit`] with [`Admit`] |
+//! | `AliveDelegate`, `MergeDelegate` | [`ClusterBuilder::admit`] with [`Admit`](delegate_hooks::Admit) |
 //! | `PingDelegate` | [`Cluster::set_ping_payload`], [`Cluster::subscribe_pings`] |
 //!
 //! [`Services::register`]: https://docs.rs/actix-memberlist-services/latest/actix_memberlist_services/struct.Services.html#method.register
@@ -218,7 +218,7 @@ pub mod member_info {
     pub use memberlist_protocol::membership::{Accusation, Evidence, Name, VersionRange, Versions};
 }
 
-/// The [`Node`] actor and its messages, for applications that prefer an `Addr` to method calls.
+/// The [`Node`](crate::node_actor::Node) actor and its messages, for applications that prefer an `Addr` to method calls.
 pub mod node_actor {
     pub use crate::cluster::node_actor::{
         BroadcastMessage, ForceLeave, Join, Leave, Members, Node, Ping, SendTo, Serve, SetMeta,

@@ -14,7 +14,7 @@
 //!                               └─ ping over a stream ──┴───────────────────────────► suspect
 //! ```
 //!
-//! The score is the node's [local health](Awareness): it rises when this node may be at fault for failed
+//! The score is the node's local health: it rises when this node may be at fault for failed
 //! probes. The ring is the order of the members by the hashes of their IDs.
 //!
 //! Besides a random member, the node probes its neighbour on the ring in a second, concurrent round. This

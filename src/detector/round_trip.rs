@@ -41,7 +41,7 @@ impl RoundTrip {
 
     /// Adds a round-trip time sample to the window from which the median is computed. Call this for every
     /// ack, including acks that arrived after their timeout.
-    pub(crate) fn note_any(&mut self, rtt: Duration) {
+    pub fn note_any(&mut self, rtt: Duration) {
         self.recent_samples[self.total_samples % MEDIAN_WINDOW] = rtt;
         self.total_samples += 1;
 

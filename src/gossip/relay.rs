@@ -35,7 +35,7 @@ use crate::wire::relay::BroadcastId;
 
 /// Maximum number of broadcasts that a node relays per second. Broadcasts above this rate are queued for
 /// ordinary gossip instead, which sends them more gradually.
-pub(crate) const MAX_PER_SECOND: usize = 2000;
+pub const MAX_PER_SECOND: usize = 2000;
 
 /// Number of random members that are told about a broadcast shortly after this node receives it.
 const ANNOUNCE_FANOUT: usize = 2;

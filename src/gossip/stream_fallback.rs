@@ -25,7 +25,7 @@ use crate::wire::relay::BroadcastId;
 ///
 /// Four intervals are enough for two reasons. Gossip reaches nearly all members within one or two intervals.
 /// In addition, some node detects a persistent UDP failure about once per interval.
-pub(crate) const SPAN: u32 = 4;
+pub const SPAN: u32 = 4;
 
 /// Maximum number of members to which a node sends broadcasts over streams at the same time. A node typically
 /// discovers at most two members with failing UDP per probe interval: the member that it probes, and the
@@ -33,7 +33,7 @@ pub(crate) const SPAN: u32 = 4;
 const MAX_MEMBERS: usize = 64;
 
 /// Tracks the members that receive broadcasts over streams, and retains recent broadcasts. Peers may also
-/// [request](super::missing) the retained broadcasts. `T` is the broadcast type.
+/// request the retained broadcasts. `T` is the broadcast type.
 #[derive(Debug)]
 pub struct StreamFallback<T> {
     /// The duration of [`SPAN`] probe intervals.

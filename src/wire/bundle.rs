@@ -18,7 +18,7 @@ use super::WireError;
 pub const MAX_KIND: usize = 64;
 
 /// A special value of the kind-length field, which means that a part has the same kind as the previous part.
-pub(crate) const SAME: u8 = 255;
+pub const SAME: u8 = 255;
 
 /// Size of a part's header, in bytes.
 const HEADER_LEN: usize = 3;

@@ -223,7 +223,7 @@ pub struct Dead {
 
 impl Dead {
     /// Maximum number of confirming members that a dead message lists. The limit keeps the message small.
-    pub(crate) const MAX_CONFIRMATIONS: usize = 2;
+    pub const MAX_CONFIRMATIONS: usize = 2;
 
     /// Creates the leave message of the local node.
     #[doc(alias = "leave")]

@@ -6,7 +6,7 @@
 //! encrypt and authenticate. An *instance ID* is a random number that distinguishes the restarts of a node.
 //! See [`header`] for the layout of a packet.
 //!
-//! [`PacketCodec`] implements the native format itself, and delegates the HashiCorp format to a [`HashiCorpCodec`].
+//! [`PacketCodec`] implements the native format itself, and delegates the HashiCorp format to a `HashiCorpCodec`.
 
 use self::header::{ADDRESSED, CHECKSUM, COMPRESSED, CRC, Envelope, PacketHeader, SEALED, strip_checksum};
 use super::encryption::{Encryption, Opening, PacketOrigin, SEAL_HEAD, TAG};

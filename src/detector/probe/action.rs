@@ -131,7 +131,7 @@ pub enum PingFailure {
 
 /// Maximum number of application-requested pings that can be in flight. Each ping expires after the probe
 /// timeout.
-pub(crate) const MAX_PENDING_PINGS: usize = 1024;
+pub const MAX_PENDING_PINGS: usize = 1024;
 
 /// The ping was not sent because [`MAX_PENDING_PINGS`] pings are already in flight.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]

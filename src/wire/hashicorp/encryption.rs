@@ -19,7 +19,7 @@ use crate::wire::WireError;
 use crate::wire::encryption::{Cipher, TAG};
 
 /// Number of recent nonces remembered to detect replays.
-pub(crate) const RECENT: usize = 4096;
+pub const RECENT: usize = 4096;
 
 /// Size of a nonce, in bytes.
 const NONCE: usize = 12;
