@@ -7,6 +7,7 @@ use crate::workload::{LANES, Size};
 pub(crate) enum Operation {
     Send,
     SendJson,
+    SendEnums,
     SendToFunction,
     SendConcurrent,
     SendStruct,
@@ -34,9 +35,10 @@ pub(crate) enum Operation {
 }
 
 impl Operation {
-    pub(crate) const ALL: [Self; 26] = [
+    pub(crate) const ALL: [Self; 27] = [
         Self::Send,
         Self::SendJson,
+        Self::SendEnums,
         Self::SendToFunction,
         Self::SendConcurrent,
         Self::SendStruct,
@@ -73,6 +75,7 @@ impl Operation {
         match self {
             Self::Send => "send",
             Self::SendJson => "send-json",
+            Self::SendEnums => "send-enums",
             Self::SendToFunction => "send-function",
             Self::SendConcurrent => "send-concurrent",
             Self::SendStruct => "send-struct",
@@ -106,6 +109,7 @@ impl Operation {
             self,
             Self::Send
                 | Self::SendJson
+                | Self::SendEnums
                 | Self::SendToFunction
                 | Self::SendConcurrent
                 | Self::SendStruct

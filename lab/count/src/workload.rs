@@ -140,6 +140,23 @@ impl Purchase {
     }
 }
 
+/// A bincode message with twelve enum values.
+#[derive(Message, PeerMessage, Serialize, Deserialize, PartialEq)]
+#[rtype(result = "()")]
+struct Invoice {
+    id: u64,
+    status: Status,
+    payment: Result<u32, String>,
+    lines: [(u32, Status); 10],
+}
+
+impl Invoice {
+    fn sample() -> Self {
+        let line = |index| (1999, if index % 2 == 0 { Status::Open } else { Status::Paid });
+        Self { id: 4_815_162_342, status: Status::Paid, payment: Ok(7), lines: std::array::from_fn(line) }
+    }
+}
+
 /// A request that never gets a response.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]

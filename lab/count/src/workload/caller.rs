@@ -19,8 +19,8 @@ use tower_sessions_core::SessionStore;
 use tower_sessions_core::session::{Id, Record};
 
 use super::{
-    BeginCounting, CART_LEN, CartLen, Change, Echo, EchoAddress, EndCounting, LANES, Load, NAME, OpenSlots,
-    Order, PAYLOAD, Ping, Purchase, RATE_LIMIT, Remaining, Stall, TIMEOUT, VISITS, Visits, node,
+    BeginCounting, CART_LEN, CartLen, Change, Echo, EchoAddress, EndCounting, Invoice, LANES, Load, NAME,
+    OpenSlots, Order, PAYLOAD, Ping, Purchase, RATE_LIMIT, Remaining, Stall, TIMEOUT, VISITS, Visits, node,
     rate_limiter,
 };
 use crate::operation::{CALLER, HANDLER, Operation};
@@ -46,6 +46,7 @@ pub(crate) async fn run(operation: Operation, seeds: Vec<SocketAddr>) -> Result<
             caller.send(Load(payload())).await
         }
         Operation::SendJson => caller.send(Order::sample()).await,
+        Operation::SendEnums => caller.send(Invoice::sample()).await,
         Operation::SendStruct | Operation::SendEncrypted => caller.send_struct().await,
         Operation::SendRecipient => caller.send_through_recipient().await,
         Operation::SendTo => caller.send_through_node().await,

@@ -15,8 +15,9 @@ use tower_sessions_core::SessionStore;
 use tower_sessions_core::session::Id;
 
 use super::{
-    BeginCounting, CART_LEN, CartLen, Change, Echo, EchoAddress, EndCounting, LANES, Load, NAME, OpenSlots,
-    Order, PAYLOAD, Ping, Purchase, Received, Remaining, Stall, VISITS, Visits, node, rate_limiter,
+    BeginCounting, CART_LEN, CartLen, Change, Echo, EchoAddress, EndCounting, Invoice, LANES, Load, NAME,
+    OpenSlots, Order, PAYLOAD, Ping, Purchase, Received, Remaining, Stall, VISITS, Visits, node,
+    rate_limiter,
 };
 use crate::operation::Operation;
 use crate::{Error, preload};
@@ -32,6 +33,7 @@ pub(crate) async fn run(operation: Operation, role: &str, seeds: Vec<SocketAddr>
     let receiver = Receiver {
         node: node.clone(),
         order: Order::sample(),
+        invoice: Invoice::sample(),
         purchase: Purchase::sample(),
         bytes_before: 0,
     }
@@ -42,6 +44,7 @@ pub(crate) async fn run(operation: Operation, role: &str, seeds: Vec<SocketAddr>
     match operation {
         Operation::Send => serve(&node, node.serve::<Load>(receiver.recipient())?).await,
         Operation::SendJson => serve(&node, node.serve::<Order>(receiver.recipient())?).await,
+        Operation::SendEnums => serve(&node, node.serve::<Invoice>(receiver.recipient())?).await,
         Operation::SendToFunction => {
             serve(&node, node.serve(handler_fn(async |load: Load| count_load(&load)))?).await
         }
@@ -135,6 +138,7 @@ struct Receiver {
     node: Cluster,
     /// The order and the purchase that the caller sends.
     order: Order,
+    invoice: Invoice,
     purchase: Purchase,
     bytes_before: u64,
 }
@@ -156,6 +160,14 @@ impl Handler<Order> for Receiver {
 
     fn handle(&mut self, order: Order, _: &mut Context<Self>) {
         count_if(order == self.order);
+    }
+}
+
+impl Handler<Invoice> for Receiver {
+    type Result = ();
+
+    fn handle(&mut self, invoice: Invoice, _: &mut Context<Self>) {
+        count_if(invoice == self.invoice);
     }
 }
 
