@@ -4,7 +4,7 @@
 //! not on this crate. See [`PeerMessage`] for the supported attributes.
 
 use proc_macro2::TokenStream;
-use quote::quote;
+use quote::{format_ident, quote, quote_spanned};
 use syn::meta::ParseNestedMeta;
 use syn::{DeriveInput, Error, Ident, LitInt, LitStr, Result, Token, parse_macro_input};
 
@@ -16,7 +16,9 @@ const MAX_KIND: usize = 64;
 
 /// Implements `PeerMessage`.
 ///
-/// The generated `KIND` consists of the package name, the type name and a version, as in `my-app.Lookup/1`.
+/// The generated `KIND` consists of the package name, the type name and a version, as in `my-app.Lookup/1`. If two
+/// types of a crate get the same `KIND`, the compiler reports that a macro whose name ends in `_needs_its_own_kind` is
+/// defined twice.
 ///
 /// | attribute | effect |
 /// |---|---|
@@ -120,6 +122,19 @@ fn generated_kind(package: Option<&str>, name: &Ident, version: Option<&LitInt>)
     Ok(kind)
 }
 
+/// Returns an item that a crate can have only once for each generated `kind`. All exported macros share one namespace,
+/// whatever their modules.
+fn claim_kind(name: &Ident, kind: &str) -> TokenStream {
+    let version = kind.rsplit('/').next().unwrap_or_default();
+    let claim = format_ident!("{}_v{version}_needs_its_own_kind", name, span = name.span());
+    quote_spanned! { name.span() =>
+        #[doc(hidden)]
+        #[macro_export]
+        #[allow(non_local_definitions)]
+        macro_rules! #claim { () => {}; }
+    }
+}
+
 fn expand(input: &DeriveInput, package: Option<&str>) -> Result<TokenStream> {
     let Attributes { kind, version, lane, is_json } = Attributes::of(input)?;
     if !input.generics.params.is_empty() {
@@ -129,10 +144,17 @@ fn expand(input: &DeriveInput, package: Option<&str>) -> Result<TokenStream> {
     }
 
     let name = &input.ident;
+    let is_derived = kind.is_none();
     let kind = match kind {
         Some(kind) => explicit_kind(&kind, version.as_ref())?,
         None => generated_kind(package, name, version.as_ref())?,
     };
+    let claim = is_derived.then(|| claim_kind(name, &kind));
+    let derived_in = is_derived.then(|| {
+        // A package's library and its binary may have the same crate name.
+        let target = ["CARGO_CRATE_NAME", "CARGO_BIN_NAME"].map(|name| std::env::var(name).unwrap_or_default()).join("/");
+        quote! { const DERIVED_IN: ::core::option::Option<&'static str> = ::core::option::Option::Some(#target); }
+    });
     let lane = lane.map(|lane| {
         quote! { const LANE: ::actix_memberlist::peer_messages::Lane = ::actix_memberlist::peer_messages::Lane::#lane; }
     });
@@ -142,9 +164,11 @@ fn expand(input: &DeriveInput, package: Option<&str>) -> Result<TokenStream> {
         #[automatically_derived]
         impl ::actix_memberlist::PeerMessage for #name {
             const KIND: &'static str = #kind;
-            #lane
+            #derived_in
             #json
+            #lane
         }
+        #claim
     })
 }
 
@@ -170,7 +194,7 @@ mod tests {
             "cache.lookup/7"
         );
         let urgent = expanded("#[peer_message(version = 3, lane = Urgent)] struct Stop;").unwrap();
-        assert!(urgent.contains("my-app.Stop/3") && urgent.ends_with("Lane :: Urgent ; }"), "{urgent}");
+        assert!(urgent.contains("my-app.Stop/3") && urgent.contains("Lane :: Urgent ; }"), "{urgent}");
     }
 
     #[test]

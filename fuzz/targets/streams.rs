@@ -25,8 +25,8 @@ use memberlist_protocol::wire::link::{DeliveryMode, Frame, MessageFrame, TypeFra
 use memberlist_protocol::wire::message::Remembered;
 use memberlist_protocol::wire::packet::header::{Envelope, MAX_LABEL, PacketHeader, check_wire};
 use memberlist_protocol::wire::packet::{Labels, PacketCodec};
-use memberlist_protocol::wire::schema::Schema;
-use memberlist_protocol::wire::schema::compare::Mismatch;
+use memberlist_protocol::wire::schema::description::Description;
+use memberlist_protocol::wire::schema::{MAX_SCHEMA, Schema};
 use memberlist_protocol::wire::state::{Question, Refusal, State};
 use memberlist_protocol::wire::stream::{StreamKind, StreamRejection};
 use memberlist_protocol::wire::{WireError, compression, link, native, shared_state};
@@ -378,14 +378,14 @@ fn stream(data: &[u8]) {
 
 /// Checks that each schema matches itself, and that any two schemas can be compared.
 fn schemas((one, other): (&[u8], &[u8])) {
-    let read = |bytes| again(bytes, Schema::read, Schema::to_bytes);
-    let (one, other) = (read(one), read(other));
-    for schema in one.iter().chain(&other) {
-        assert_eq!(schema.against(schema), Mismatch::default());
+    let (one, other) = (Description::read(one).ok(), Description::read(other).ok());
+    for description in one.iter().chain(&other) {
+        assert_eq!(description.compare(description, Schema::against).message, None);
+        assert!(description.to_bytes().len() <= MAX_SCHEMA);
     }
     if let (Some(one), Some(other)) = (one, other) {
-        let (there, back) = (one.against(&other), other.against(&one));
-        assert_eq!(there == Mismatch::default(), back == Mismatch::default());
+        let (there, back) = (one.compare(&other, Schema::against), other.compare(&one, Schema::against));
+        assert_eq!(there.message.is_none(), back.message.is_none());
     }
 }
 

@@ -1,14 +1,15 @@
 //! Encodes and decodes values in the format used for messages between nodes.
 
+use actix_memberlist::internal::write_faithfully;
 use bytes::Bytes;
-use memberlist_protocol::wire::native::{decode_payload, encode_payload, unreadable};
+use memberlist_protocol::wire::native::{decode_payload, unreadable};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Encodes a value.
-pub fn encode(value: &impl Serialize) -> Result<Bytes, String> {
+/// Encodes a value, unless it would be decoded as another value.
+pub fn encode<T: Serialize + DeserializeOwned>(value: &T) -> Result<Bytes, String> {
     let mut bytes = Vec::new();
-    encode_payload(value, &mut bytes)?;
+    write_faithfully::<T>(value, &mut bytes)?;
     Ok(bytes.into())
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use actix_memberlist::Cluster;
 use bytes::Bytes;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::encoding::{decode, encode};
 use crate::error::RaftError;
@@ -114,7 +115,7 @@ impl<S: StateMachine> Raft<S> {
     }
 }
 
-fn encode_request(value: &impl Serialize) -> Result<Bytes, RaftError> {
+fn encode_request(value: &(impl Serialize + DeserializeOwned)) -> Result<Bytes, RaftError> {
     let bytes =
         encode(value).map_err(|why| RaftError::Refused(format!("cannot encode the request: {why}")))?;
     check_length(&bytes).map_err(RaftError::Refused)?;

@@ -31,8 +31,7 @@ use serde::de::DeserializeOwned;
 /// incompatible voter does not count towards the quorum. To recover, redeploy a release that uses the
 /// previous types. A voter that fails to start does not modify its file.
 ///
-/// A renamed field is accepted if its position and encoding stay the same. A change in the meaning of a
-/// field, such as from cents to euros, is not detected.
+/// [`MessageType`](actix_memberlist::MessageType) lists the compatible changes, and those that no check can detect.
 pub trait StateMachine: Default + Serialize + DeserializeOwned + Send + 'static {
     /// The name of the Raft group. It must be unique among the cluster's state machines.
     const NAME: &'static str;

@@ -30,7 +30,9 @@ mod payload;
 mod relay;
 mod streams;
 
-pub use self::payload::{Unreadable, decode_payload, diagnose, encode_payload, unreadable};
+pub use self::payload::{
+    Checked, Unreadable, decode_payload, diagnose, encode_payload, features, unreadable,
+};
 pub use self::relay::{RELAY_OVERHEAD, decode_relay, encode_graft, encode_i_have, encode_relay};
 pub(super) use self::streams::{
     DecodedResponse, SyncStep, decode_response_with_step, encode_response_with_step,

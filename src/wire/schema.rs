@@ -2,8 +2,8 @@
 //!
 //! Values are encoded with [bincode](super::native), which omits field names. A receiver with a different
 //! type could therefore misread one field as another. To prevent this, the sender sends a [`Schema`] before
-//! the values. The schema is [traced](trace) from the calls that the type's `Deserialize` makes. It is then
-//! [compared](compare) with the receiver's schema.
+//! the values, as part of a [description]. The schema is [traced](trace) from the calls that the type's
+//! `Deserialize` makes. It is then [compared](compare) with the receiver's schema.
 //!
 //! ```text
 //! schema:  name, shape of the message, shape of its result
@@ -14,21 +14,22 @@
 //!          33 shape                       a list of any length; a map is a list of pairs
 //!          34 count(2) { name shape }     fields, in order
 //!          35 count(2) { name shape }     variants, with the fields of each
+//!          36 digest(4)                   a sealed part
+//!          37 shape                       a JSON text
 //! ```
 
 use std::fmt;
 
-use super::native::DoesNotFit;
 use super::{WireError, take};
 
 pub mod compare;
+pub mod description;
 pub mod trace;
 
 #[cfg(test)]
 mod tests;
 
-/// Maximum size of an encoded schema, in bytes. If a schema would be larger, its most deeply nested parts are
-/// encoded as unknown.
+/// Maximum size of an encoded [description], in bytes.
 pub const MAX_SCHEMA: usize = 8 << 10;
 
 /// Maximum nesting depth of a `Shape`, which describes the structure of a type.
@@ -37,7 +38,10 @@ const MAX_DEPTH: usize = 32;
 /// Maximum length of a name in a schema, in bytes. Longer names are truncated.
 const MAX_NAME: usize = u8::MAX as usize;
 
-/// The name of a field or variant. Empty if it is unnamed.
+/// Separates the names in the [`Label`] of a field or variant that has aliases.
+const ALIAS_SEPARATOR: &str = "\x1f";
+
+/// The name of a field or variant, followed by its aliases. Empty if it is unnamed.
 pub type Label = Box<str>;
 
 /// The schema of a message type. It also describes the result type that the message's handler returns.
@@ -54,7 +58,7 @@ pub struct Schema {
 /// The structure of a type's encoding.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Shape {
-    /// A type whose structure could not be determined. It is treated as compatible with every shape.
+    /// A type that reads nothing or anything, or a part that 0.1.7 could not trace. It matches every shape.
     Unknown,
     /// A primitive value.
     Scalar(Scalar),
@@ -66,6 +70,11 @@ pub enum Shape {
     Fields(Vec<(Label, Self)>),
     /// An enum: a variant index followed by the variant's fields.
     Variants(Vec<(Label, Self)>),
+    /// A part that is not spelled out, and matches only the same number. The number is the digest of a part that is
+    /// too deep, the distance to the enclosing type in a recursion, or that of [`Shape::HIDDEN`].
+    Sealed(u32),
+    /// The bytes of a JSON text, with the shape of the type that it encodes.
+    Json(Box<Self>),
 }
 
 /// Defines [`Scalar`] from rows of a variant, its wire code, and its name in error messages.
@@ -116,6 +125,8 @@ impl fmt::Display for Shape {
             Self::List(_) => f.write_str("a list"),
             Self::Fields(fields) => write!(f, "{} fields", fields.len()),
             Self::Variants(_) => f.write_str("an enum"),
+            Self::Sealed(_) => f.write_str("a recursive or undescribed value"),
+            Self::Json(_) => Scalar::Bytes.fmt(f),
         }
     }
 }
@@ -126,26 +137,22 @@ const OPTIONAL: u8 = 32;
 const LIST: u8 = 33;
 const FIELDS: u8 = 34;
 const VARIANTS: u8 = 35;
+const SEALED: u8 = 36;
+const JSON: u8 = 37;
 
 impl Schema {
-    /// Encodes the schema.
+    /// Encodes the schema, whatever its size and depth.
     pub fn to_bytes(&self) -> Vec<u8> {
-        // Drop one nesting level after another until the schema fits.
-        for depth in (0..=MAX_DEPTH).rev() {
-            if let Ok(bytes) = self.encode_to_depth(depth) {
-                return bytes;
-            }
-        }
-        // Unreachable, because unknown shapes at depth 0 always fit.
-        Vec::new()
-    }
-
-    fn encode_to_depth(&self, depth: usize) -> Result<Vec<u8>, DoesNotFit> {
         let mut out = Vec::new();
         write_name(&self.name, &mut out);
-        self.message.write(depth, &mut out)?;
-        self.result.write(depth, &mut out)?;
-        Ok(out)
+        self.message.write(&mut out);
+        self.result.write(&mut out);
+        out
+    }
+
+    /// Returns a copy in which `change` has replaced both shapes.
+    fn map(&self, change: impl Fn(&Shape) -> Shape) -> Self {
+        Self { name: self.name.clone(), message: change(&self.message), result: change(&self.result) }
     }
 
     /// Decodes a schema that occupies all of `bytes`.
@@ -153,10 +160,6 @@ impl Schema {
     /// # Errors
     /// Returns a [`WireError`] if the schema is malformed.
     pub fn read(bytes: &[u8]) -> Result<Self, WireError> {
-        if bytes.len() > MAX_SCHEMA {
-            return Err(WireError::TooLong);
-        }
-
         let mut rest = bytes;
         let name = read_name(&mut rest)?;
         let message = Shape::read(&mut rest, MAX_DEPTH)?;
@@ -166,31 +169,54 @@ impl Schema {
 }
 
 impl Shape {
-    /// Appends the shape, encoding parts deeper than `depth` as unknown. Fails if the output exceeds
-    /// [`MAX_SCHEMA`].
-    fn write(&self, depth: usize, out: &mut Vec<u8>) -> Result<(), DoesNotFit> {
+    /// A part that no sample value leads to.
+    pub const HIDDEN: Self = Self::Sealed(0);
+
+    /// Returns whether this shape, or any shape that is nested in it, satisfies `is_wanted`. Does not look into JSON.
+    pub fn has_part(&self, is_wanted: &impl Fn(&Self) -> bool) -> bool {
+        let has_nested_part = match self {
+            Self::Unknown | Self::Scalar(_) | Self::Sealed(_) | Self::Json(_) => false,
+            Self::Optional(inner) | Self::List(inner) => inner.has_part(is_wanted),
+            Self::Fields(parts) | Self::Variants(parts) => {
+                parts.iter().any(|(_, part)| part.has_part(is_wanted))
+            }
+        };
+        has_nested_part || is_wanted(self)
+    }
+
+    /// Returns a copy in which `change` has replaced each shape that is directly nested in this one.
+    fn map_parts(&self, change: &dyn Fn(&Self) -> Self) -> Self {
+        let change_all =
+            |parts: &[(Label, Self)]| parts.iter().map(|(name, part)| (name.clone(), change(part))).collect();
+        match self {
+            Self::Unknown | Self::Scalar(_) | Self::Sealed(_) => self.clone(),
+            Self::Optional(inner) => Self::Optional(change(inner).into()),
+            Self::List(element) => Self::List(change(element).into()),
+            Self::Json(content) => Self::Json(change(content).into()),
+            Self::Fields(fields) => Self::Fields(change_all(fields)),
+            Self::Variants(variants) => Self::Variants(change_all(variants)),
+        }
+    }
+
+    fn write(&self, out: &mut Vec<u8>) {
         match self {
             Self::Scalar(scalar) => out.push(*scalar as u8),
             Self::Unknown => out.push(UNKNOWN),
-            _ if depth == 0 => out.push(UNKNOWN),
-            Self::Optional(inner) => {
-                out.push(OPTIONAL);
-                inner.write(depth - 1, out)?;
-            }
-            Self::List(element) => {
-                out.push(LIST);
-                element.write(depth - 1, out)?;
-            }
-            Self::Fields(fields) => {
-                out.push(FIELDS);
-                write_named_shapes(fields, depth - 1, out)?;
-            }
-            Self::Variants(variants) => {
-                out.push(VARIANTS);
-                write_named_shapes(variants, depth - 1, out)?;
+            Self::Optional(inner) => inner.write_after(OPTIONAL, out),
+            Self::List(element) => element.write_after(LIST, out),
+            Self::Json(content) => content.write_after(JSON, out),
+            Self::Fields(fields) => write_named_shapes(FIELDS, fields, out),
+            Self::Variants(variants) => write_named_shapes(VARIANTS, variants, out),
+            Self::Sealed(digest) => {
+                out.push(SEALED);
+                out.extend_from_slice(&digest.to_le_bytes());
             }
         }
-        if out.len() <= MAX_SCHEMA { Ok(()) } else { Err(DoesNotFit) }
+    }
+
+    fn write_after(&self, code: u8, out: &mut Vec<u8>) {
+        out.push(code);
+        self.write(out);
     }
 
     /// Reads a shape that has at most `depth` nesting levels.
@@ -202,11 +228,16 @@ impl Shape {
         if code == UNKNOWN {
             return Ok(Self::Unknown);
         }
+        if code == SEALED {
+            let digest = take(rest, 4)?;
+            return Ok(Self::Sealed(u32::from_le_bytes([digest[0], digest[1], digest[2], digest[3]])));
+        }
 
         let inner_depth = depth.checked_sub(1).ok_or(WireError::Malformed)?;
         match code {
             OPTIONAL => Self::read(rest, inner_depth).map(Box::new).map(Self::Optional),
             LIST => Self::read(rest, inner_depth).map(Box::new).map(Self::List),
+            JSON => Self::read(rest, inner_depth).map(Box::new).map(Self::Json),
             FIELDS => read_named_shapes(rest, inner_depth).map(Self::Fields),
             VARIANTS => read_named_shapes(rest, inner_depth).map(Self::Variants),
             _ => Err(WireError::Kind),
@@ -215,14 +246,14 @@ impl Shape {
 }
 
 /// Appends a list of fields or variants.
-fn write_named_shapes(shapes: &[(Label, Shape)], depth: usize, out: &mut Vec<u8>) -> Result<(), DoesNotFit> {
-    let count = u16::try_from(shapes.len()).map_err(|_| DoesNotFit)?;
-    out.extend_from_slice(&count.to_le_bytes());
+fn write_named_shapes(code: u8, shapes: &[(Label, Shape)], out: &mut Vec<u8>) {
+    out.push(code);
+    // A list that overflows the count is too long for a description, so only its digest is used.
+    out.extend_from_slice(&(shapes.len() as u16).to_le_bytes());
     for (name, shape) in shapes {
         write_name(name, out);
-        shape.write(depth, out)?;
+        shape.write(out);
     }
-    Ok(())
 }
 
 /// Reads a list of fields or variants.

@@ -24,13 +24,12 @@ const BITS_PER_DIGIT: usize = 6;
 /// Length of the suffix that is appended to a `KIND`, in bytes: the mark and the fingerprint.
 const SUFFIX_LEN: usize = 1 + DIGITS;
 
-/// Appends a fingerprint of the message's shape to `kind`, and returns the result. Returns `None` if the
-/// result would exceed the maximum length of a `KIND`.
-pub fn tag(kind: &str, message: &Shape) -> Option<String> {
-    if kind.len() + SUFFIX_LEN > MAX_KIND {
-        return None;
-    }
+/// Maximum length of a `KIND` that can be tagged, in bytes.
+pub const MAX_UNTAGGED: usize = MAX_KIND - SUFFIX_LEN;
 
+/// Appends a fingerprint of the message's shape to `kind`, and returns the result. It can be sent only if `kind` is
+/// no longer than [`MAX_UNTAGGED`].
+pub fn tag(kind: &str, message: &Shape) -> String {
     // The name of the type and its result do not affect how a message is read.
     let schema = Schema { name: "".into(), message: message.clone(), result: Shape::Unknown };
     let checksum = crc32fast::hash(&schema.to_bytes());
@@ -42,7 +41,7 @@ pub fn tag(kind: &str, message: &Shape) -> Option<String> {
         let digit = (checksum >> (BITS_PER_DIGIT * position)) % (1 << BITS_PER_DIGIT);
         tagged.push(char::from(b'0' + digit as u8));
     }
-    Some(tagged)
+    tagged
 }
 
 /// Returns `kind` with its fingerprint removed. Returns `kind` unchanged if it has no fingerprint.
@@ -59,16 +58,15 @@ mod tests {
 
     #[test]
     fn tag_has_fixed_bytes_and_depends_on_the_shape() {
-        let tagged = tag("pay/1", &Shape::of::<u64>()).unwrap();
+        let tagged = tag("pay/1", &Shape::of::<u64>());
         assert_eq!(tagged, "pay/1\u{1e}GeR=2");
         assert_eq!(untag(&tagged), "pay/1");
-        assert_ne!(tag("pay/1", &Shape::of::<i64>()).unwrap(), tagged);
+        assert_ne!(tag("pay/1", &Shape::of::<i64>()), tagged);
     }
 
     #[test]
     fn tagged_kind_fits_the_limit_of_released_nodes() {
-        assert_eq!(tag(&"k".repeat(58), &Shape::Unknown).unwrap().len(), MAX_KIND);
-        assert_eq!(tag(&"k".repeat(59), &Shape::Unknown), None);
+        assert_eq!(tag(&"k".repeat(MAX_UNTAGGED), &Shape::Unknown).len(), MAX_KIND);
     }
 
     #[test]

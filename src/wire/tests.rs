@@ -11,7 +11,6 @@ use super::link::{DeliveryMode, MAX_AROUND, MessageFrame};
 use super::message::{Ack, MAX_KIND, Message};
 use super::packet::header::MAX_LABEL;
 use super::packet::packing::MAX_PARTS;
-use super::schema::{MAX_SCHEMA, Scalar, Schema, Shape};
 use super::{DoesNotFit, Wire, WireError, native, shared_state};
 use crate::link::Lane;
 use crate::membership::{NodeId, Versions};
@@ -91,23 +90,6 @@ fn rotation_command_carries_the_longest_label() {
 
     assert_eq!(transmit(MAX_LABEL), Ok(command(MAX_LABEL)));
     assert_eq!(transmit(MAX_LABEL + 1), Err(WireError::Label));
-}
-
-#[test]
-fn schema_of_the_maximum_size_arrives_whole() {
-    let with_name = |len| Schema {
-        name: "n".repeat(len).into(),
-        message: Shape::Fields(vec![("f".repeat(98).into(), Shape::Scalar(Scalar::U8)); 80]),
-        result: Shape::Scalar(Scalar::U8),
-    };
-    let spare = MAX_SCHEMA - with_name(0).to_bytes().len();
-
-    let largest = with_name(spare).to_bytes();
-    assert_eq!(largest.len(), MAX_SCHEMA);
-    assert_eq!(Schema::read(&largest), Ok(with_name(spare)));
-
-    let shortened = with_name(spare + 1).to_bytes();
-    assert_eq!(Schema::read(&shortened).unwrap().message, Shape::Unknown);
 }
 
 #[test]

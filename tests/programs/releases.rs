@@ -24,7 +24,7 @@ mod first {
     /// Adds the item, if there is one.
     #[derive(Message, PeerMessage, Serialize, Deserialize)]
     #[rtype(result = "Receipt")]
-    #[peer_message(json)]
+    #[peer_message(json, kind = "releases.Visit/1")]
     pub struct Visit {
         pub item: Option<u32>,
     }
@@ -59,7 +59,7 @@ mod second {
 
     #[derive(Message, PeerMessage, Serialize, Deserialize)]
     #[rtype(result = "Receipt")]
-    #[peer_message(json)]
+    #[peer_message(json, kind = "releases.Visit/1")]
     pub struct Visit {
         #[serde(default)]
         pub points: u32,

@@ -17,6 +17,7 @@ use tracing::Level;
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
+#[peer_message(kind = "silent_mistakes.Note/1")]
 struct Note(String);
 
 /// Bincode cannot decode this type.
@@ -26,6 +27,7 @@ struct Unencodable(serde_json::Value);
 
 #[derive(Message, PeerMessage, Serialize, Deserialize, Default)]
 #[rtype(result = "()")]
+#[peer_message(kind = "silent_mistakes.Cart/1")]
 struct Cart(u32);
 
 impl Actor for Cart {

@@ -4,7 +4,7 @@
 use actix::{Addr, Recipient};
 use memberlist_protocol::internal::lock;
 use memberlist_protocol::membership::NodeId;
-use memberlist_protocol::wire::schema::Schema;
+use memberlist_protocol::wire::schema::description::Description;
 
 use crate::cluster::Cluster;
 use crate::cluster::checked_open::open_with_check;
@@ -14,7 +14,6 @@ use crate::maps::local_map::MapOptions;
 use crate::maps::replicator::Replicator;
 use crate::maps::replicator::peer_call::PeerCall;
 use crate::maps::wire;
-use crate::public_types::message_type::shape;
 use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::readiness::ReadinessCheck;
 use crate::public_types::{Replay, SendError, ShareError, Stopped};
@@ -138,7 +137,7 @@ impl Cluster {
         self.register_replicator().map_err(|_| SendError::Stopped)?;
 
         // A schema describes two types. For a map, these are the key and the value.
-        let types = Schema { name: "".into(), message: shape::<K>(), result: shape::<V>() };
+        let types = Description::of::<K, V>("").without_json_fields();
         node.local_maps.open(name, types, options).await.map(SharedMap::new)
     }
 

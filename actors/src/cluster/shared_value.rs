@@ -297,7 +297,7 @@ impl<T: SharedValue> Shared<T> {
     fn encode_and_measure(&self) -> Result<Bytes, SendError> {
         let value = ignore_poison(self.state.value.read());
         let mut bytes = Vec::new();
-        native::encode_payload(&*value, &mut bytes).map_err(SendError::Encode)?;
+        readable::write_faithfully::<T>(&*value, &mut bytes).map_err(SendError::Encode)?;
         *lock(&self.state.size) = SizeEstimate { bytes: bytes.len(), is_exact: true };
         Ok(bytes.into())
     }
@@ -307,8 +307,7 @@ impl<T: SharedValue> Shared<T> {
     /// both are registered with the node.
     pub(crate) fn attach(&self, node: Arc<HandleContext>) -> Result<[Registration; 2], ShareError> {
         let encoded = self.encode_and_measure()?;
-        // Peers must be able to decode the value.
-        readable::check::<Change<T>>(&encoded).map_err(SendError::Encode)?;
+        peer_message::check_tagged::<Change<T>>();
         let max_len = node.shared.max_share(T::KEY);
         if encoded.len() > max_len {
             return Err(ShareError::TooLarge { len: encoded.len(), max: max_len });

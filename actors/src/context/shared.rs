@@ -183,12 +183,10 @@ impl NodeShared {
         if is_supported { Ok(()) } else { Err(SendError::Untyped(kind)) }
     }
 
-    /// Returns the KIND under which a cast or a broadcast travels. It is tagged with the fingerprint of its type if
-    /// the wire protocol and the length of the KIND allow that.
+    /// Returns the KIND under which a cast or a broadcast travels, which is tagged with the fingerprint of its type.
     pub(crate) fn wire_kind<'a>(&self, message_type: &'a MessageType) -> Result<&'a str, SendError> {
         self.check_kind(message_type.kind())?;
-        let tagged_kind = message_type.tagged_kind().filter(|_| self.core.config.wire.has_typed_messages());
-        Ok(tagged_kind.unwrap_or(message_type.kind()))
+        Ok(message_type.tagged_kind())
     }
 
     /// Returns the maximum size of a user message, in bytes. HashiCorp's memberlist silently drops messages

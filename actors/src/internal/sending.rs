@@ -8,10 +8,7 @@ use memberlist_protocol::link::{Carrier, Limits};
 
 use crate::context::actor_messages::WhenAlone;
 use crate::public_types::peer_message::check_numbered;
-use crate::public_types::readable;
-use crate::{
-    AskError, BroadcastSent, Cluster, MessageType, NodeId, Peer, PeerMessage, SendError, Sent, Stopped,
-};
+use crate::{AskError, BroadcastSent, Cluster, NodeId, Peer, PeerMessage, SendError, Sent, Stopped};
 
 pub use crate::messaging::forwarder::{Forward, Forwarded, Waiting};
 pub use crate::messaging::outcome::UnseenFailures;
@@ -58,11 +55,6 @@ pub async fn ask_until<M: PeerMessage>(
 /// # Errors
 /// Returns the same errors as [`Peer::send`].
 pub fn send_encoded<M: PeerMessage>(peer: &Peer, bytes: Bytes) -> Result<Sent, SendError> {
-    // The bytes may come from another type that has the same encoding. In that case, `M` may not be registered yet,
-    // and `MessageType::of` registers it.
-    if readable::is_new::<M>() {
-        MessageType::of::<M>();
-    }
     peer.queue::<M>(bytes)
 }
 

@@ -101,3 +101,8 @@ pub fn is_certificate_invalid(cluster: &Cluster) -> bool {
     }
     false
 }
+
+/// Returns the description that 0.1.7 gives a type.
+pub fn baseline_description(message_type: &crate::MessageType) -> Vec<u8> {
+    message_type.parsed().baseline.to_bytes()
+}

@@ -8,7 +8,7 @@ use std::time::Duration;
 use memberlist_protocol::internal::{SortedMap, btree_map, lock};
 use memberlist_protocol::membership::Name;
 use memberlist_protocol::sync::lww_map::Write;
-use memberlist_protocol::wire::schema::Schema;
+use memberlist_protocol::wire::schema::description::Description;
 use tokio::sync::oneshot;
 
 use super::local_map::contents::Phase;
@@ -58,7 +58,7 @@ impl LocalMaps {
     pub(crate) async fn open(
         &self,
         name: &str,
-        types: Schema,
+        types: Description,
         options: MapOptions,
     ) -> Result<Arc<LocalMap>, ShareError> {
         if name.is_empty() || name.len() > MAX_NAME_LEN {
@@ -76,7 +76,7 @@ impl LocalMaps {
     async fn wait_until_open(
         &self,
         name: &str,
-        types: &Schema,
+        types: &Description,
         options: &MapOptions,
     ) -> Result<Arc<LocalMap>, ShareError> {
         loop {
@@ -110,7 +110,7 @@ impl LocalMaps {
     fn find_or_add(
         &self,
         name: &str,
-        types: &Schema,
+        types: &Description,
         options: &MapOptions,
     ) -> Result<Arc<LocalMap>, ShareError> {
         let mut by_name = lock(&self.by_name);

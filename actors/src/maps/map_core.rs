@@ -148,7 +148,7 @@ impl MapCore {
 
         Profile {
             opening: self.local.map_id,
-            types: self.local.types.to_bytes(),
+            types: self.local.encoded_types.clone(),
             fingerprint: self.local.fingerprint,
             ttl: self.local.ttl(),
             max_message: self.node.shared.max_message() as u64,

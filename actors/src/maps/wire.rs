@@ -40,7 +40,7 @@ impl Instance {
 pub(super) struct Profile {
     /// The id of the copy. It changes when the node closes and reopens the map.
     pub(super) opening: u64,
-    /// The map's key and value types, as an encoded `Schema`.
+    /// The map's key and value types, as an encoded `Description`.
     pub(super) types: Vec<u8>,
     /// A hash of `types`.
     pub(super) fingerprint: u32,

@@ -111,6 +111,7 @@ impl MessagingContext {
         message: &M,
         when_alone: WhenAlone,
     ) -> Result<BroadcastSent, SendError> {
+        peer_message::check_tagged::<M>();
         let bytes = peer_message::encode(message)?;
         self.broadcast_checked(&MessageType::of::<M>(), bytes, when_alone)
     }

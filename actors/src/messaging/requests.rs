@@ -74,7 +74,7 @@ impl MessagingContext {
         let request = OutboundMessage {
             trace: trace.map(Box::new),
             kind: MessageKind::Ask(handler, deadline.into_std()),
-            find_type: Some(MessageType::find::<M>),
+            find_type: Some(MessageType::of::<M>),
             bytes,
             report: DeliveryReport::Ask(Some(responder)),
             position: 0,

@@ -12,7 +12,6 @@ use actix::Message;
 use bytes::Bytes;
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::link::AnswerKind;
-use memberlist_protocol::wire::native as codec;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -96,7 +95,10 @@ impl HandlerResult {
     pub(crate) fn encode<R: Serialize + DeserializeOwned + 'static>(result: R, max: usize) -> Self {
         // serde and `Drop` run application code, which may panic.
         let encoded = catch(|| {
-            let encoded = collect_bytes(|out| write_checked(&result, out), |bytes| MessageBytes::from(bytes));
+            let encoded = collect_bytes(
+                |out| readable::write_faithfully::<R>(&result, out),
+                |bytes| MessageBytes::from(bytes),
+            );
             drop(result);
             encoded
         });
@@ -125,19 +127,6 @@ impl HandlerResult {
             Self::Unencodable(reason) => (AnswerKind::Unfit, reason.into_bytes().into()),
         }
     }
-}
-
-/// Encodes a handler's result into `out`, and checks that the encoded form can be decoded again.
-#[inline]
-fn write_checked<R: Serialize + DeserializeOwned + 'static>(
-    result: &R,
-    out: &mut Vec<u8>,
-) -> Result<(), String> {
-    codec::encode_payload(result, out)?;
-    // `R` may also be a message type, and a message type is described to peers only after its first
-    // check. So check the tuple `(R,)` instead of `R` itself.
-    readable::check::<(R,)>(out)?;
-    Ok(())
 }
 
 /// Converts a received response into the result that the requester gets.

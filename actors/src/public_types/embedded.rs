@@ -8,7 +8,7 @@ use std::marker::PhantomData;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::public_types::json::Json;
+use crate::public_types::json::{Json, read_received};
 use crate::public_types::peer_message::PeerMessage;
 
 /// A message type, or a placeholder for one, that determines an encoding.
@@ -40,11 +40,11 @@ impl<M: Encoding, T: Serialize> Serialize for Embedded<M, T> {
     }
 }
 
-impl<'de, M: Encoding, T: DeserializeOwned> Deserialize<'de> for Embedded<M, T> {
+impl<'de, M: Encoding, T: Serialize + DeserializeOwned + 'static> Deserialize<'de> for Embedded<M, T> {
     #[inline]
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         if M::USES_JSON {
-            Json::deserialize(deserializer).map(|Json(value)| Self::new(value))
+            read_received(deserializer).map(|Json(value)| Self::new(value))
         } else {
             T::deserialize(deserializer).map(Self::new)
         }

@@ -464,7 +464,7 @@ pub enum Cause {
     ///
     /// If the type of a cast or a broadcast differs in any way from the receiver's type, the receiver first
     /// fetches the sender's type description over TCP. If the fetch does not succeed within 5 s, the message
-    /// is rejected even if the two types are compatible.
+    /// is rejected even if the two types are compatible, unless it is JSON and the receiver knows all of its fields.
     #[error("the peer cannot decode the message; check that both nodes use compatible types")]
     Undecodable,
     /// The peer could not be reached, or the connection broke.

@@ -1,9 +1,9 @@
 //! Descriptions of message types. The two ends of a link compare descriptions to detect incompatible types
 //! with the same `KIND`.
 //!
-//! A description holds the type's [`Schema`], which has a [`Shape`] for the message and one for its result. `sent` is
-//! the sender's schema, and `served` is the schema of the receiver's handler. An *envelope* is a message of this
-//! library that carries an encoded application message, its *payload*.
+//! A [`Description`] has a [`Shape`] for the message and one for its result. `sent` is the sender's description, and
+//! `served` is that of the receiver's handler. An *envelope* is a message of this library that carries an encoded
+//! application message, its *payload*.
 
 use std::any::{TypeId, type_name};
 use std::collections::HashMap;
@@ -12,14 +12,18 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use memberlist_protocol::internal::lock;
 use memberlist_protocol::wire::schema::compare::{Difference, Mismatch, compare as compare_shapes};
-use memberlist_protocol::wire::schema::trace::Tracer;
+use memberlist_protocol::wire::schema::description::Description;
+use memberlist_protocol::wire::schema::trace::{Mode, trace};
 use memberlist_protocol::wire::schema::{Schema, Shape};
 use memberlist_protocol::wire::tagged_kind;
 use serde::de::DeserializeOwned;
 
 use crate::public_types::json::Json;
+use crate::public_types::json::fields::watch_ignored_fields;
 use crate::public_types::peer_message::PeerMessage;
-use crate::supervisor::catch;
+
+/// What to do about any incompatible change of a message type.
+pub(crate) const REMEDY: &str = "restore the type, or give the changed type a new version";
 
 /// Maximum number of differences that one log line lists.
 const MAX_LISTED_CHANGES: usize = 5;
@@ -57,9 +61,16 @@ const MAX_LISTED_CHANGES: usize = 5;
 /// | Fields or variants are reordered. | Rejected |
 /// | A field is added or removed, becomes optional or required, or changes its type. | Rejected |
 /// | An enum gets a new last variant, or a variant at the end of the message gets a new last field. | Accepted, except for messages that use the new variant or field |
-/// | A field or a variant is renamed. | Accepted with a warning |
+/// | A field or a variant is renamed or replaced. | Rejected, unless `#[serde(rename)]` or `#[serde(alias)]` keeps its earlier name |
 /// | An integer of 16 bits or more changes its width. | Accepted with a warning, except for values that do not fit |
 /// | The type is renamed, or a newtype around a field is added or removed. | Accepted |
+///
+/// A description has at most 8 KiB, which is about 500 fields. Of a larger type, the deepest parts must not change.
+///
+/// A [JSON](PeerMessage::IS_JSON) type may gain fields or lose them, but not both in one struct, because the receiver
+/// could not tell that from a rename. It rejects each message that has a value for such a field. An `alias` helps only
+/// the release that has it, so keep the earlier name with `#[serde(rename)]`. With `tag`, `untagged` or `flatten`, only
+/// the receiver of a value can see such a change, and [`differs_from`](Self::differs_from) cannot.
 ///
 /// A rejected message fails with `NotSent::Never(Undecodable)`. The sender and the receiver both log the two
 /// types and the field that differs, and `memberlist doctor` reports them. If a change is accepted with a
@@ -68,24 +79,17 @@ const MAX_LISTED_CHANGES: usize = 5;
 /// The same check covers topics and shared values. The receiver counts each value that it drops in
 /// `memberlist_dropped{reason="undecodable"}`.
 ///
-/// For `ask`, the result type is also compared before the handler runs. Any added or removed field in the
+/// For `ask`, the result type is also compared before the handler runs. Any added or removed field in a bincode
 /// result is rejected, even inside a `Result`, an `Option` or another enum. A new last variant or a wider
 /// integer is accepted. Upgrade all callers before a handler returns such a value, because an older caller
 /// fails with `AskError::Reply` after the handler has run. For one-way messages, the result type is ignored.
 ///
-/// # Data that is not checked
-/// Some data is not covered by the type check, and can be decoded incorrectly if its type changes. Use a new
-/// `KIND` or JSON when you change the type of any of the following:
-///
-/// - `Shared<T>` with the HashiCorp wire protocol;
-/// - casts, broadcasts and `Shared<T>` updates whose `KIND` or `KEY` is longer than 58 bytes;
-/// - data that you encode to bytes yourself;
-/// - a tuple, if you swap two elements that have the same type;
-/// - tuple elements that follow a `Json` element;
-/// - the nested levels of a recursive type;
-/// - fields that follow a field that the library cannot inspect (inspection deserializes sample values, and a
-///   custom `Deserialize` implementation may reject all of them);
-/// - the most deeply nested parts of a type whose description exceeds 8 KiB.
+/// # Changes that no check can detect
+/// - A hand-written `Serialize` or `Deserialize` changes its meaning.
+/// - Unnamed fields change: two of one type exchange their meaning, or one changes after a field that validates its
+///   value with a format of your own, as in `(Sku, u32)`. Named fields are safe from both.
+/// - A new JSON field matters to a release that ignores it. Inside `tag`, `untagged` or `flatten`, a renamed field
+///   looks like a new one if the receiver has `skip_serializing_if` on it, or wraps the type in `Json` itself.
 #[derive(Clone)]
 #[doc(alias = "schema")]
 pub struct MessageType(Arc<TypeDescription>);
@@ -94,37 +98,46 @@ struct TypeDescription {
     id: TypeId,
     kind: &'static str,
     name: &'static str,
-    schema: Schema,
+    description: Description,
+    encoded: Vec<u8>,
     /// See [`PeerMessage::IS_ENVELOPE`].
     is_envelope: bool,
     is_json: bool,
-    encoded_schema: Vec<u8>,
+    derived_in: Option<&'static str>,
     /// See [`MessageType::tagged_kind`].
-    tagged_kind: Option<String>,
+    tagged_kind: String,
+    /// Returns whether decoding a message ignores a field of a JSON text.
+    ignores_fields: fn(&[u8]) -> bool,
 }
 
 impl TypeDescription {
     fn of<M: PeerMessage>() -> Self {
+        if M::IS_JSON {
+            Self::encoded_as::<M, Json<M>, Json<M::Result>>()
+        } else {
+            Self::encoded_as::<M, M, M::Result>()
+        }
+    }
+
+    /// Describes a message that travels as a `T`, with a result that travels as an `R`.
+    fn encoded_as<M: PeerMessage, T: DeserializeOwned, R: DeserializeOwned>() -> Self {
         let name = type_name::<M>();
-        let message = if M::IS_JSON { json_shape() } else { shape::<M>() };
-        // The result of a JSON message is JSON too, and all JSON values have the same shape.
-        let result = if M::IS_JSON { message.clone() } else { shape::<M::Result>() };
-        let traced_schema = Schema { name: name.into(), message, result };
+        let traced = Description::of::<T, R>(name);
 
-        // Decode the schema again, so that it is identical to what a peer sees.
-        let encoded_schema = traced_schema.to_bytes();
-        let schema = Schema::read(&encoded_schema).unwrap_or(traced_schema);
-
-        let tagged_kind = tagged_kind::tag(M::KIND, &schema.message);
+        // Decode the description again, so that it is identical to what a peer sees.
+        let encoded = traced.to_bytes();
+        let description = Description::read(&encoded).unwrap_or(traced);
         Self {
             id: TypeId::of::<M>(),
             kind: M::KIND,
             name,
-            schema,
+            tagged_kind: tagged_kind::tag(M::KIND, &description.schema().message),
+            description,
+            encoded,
             is_envelope: M::IS_ENVELOPE,
             is_json: M::IS_JSON,
-            encoded_schema,
-            tagged_kind,
+            derived_in: M::DERIVED_IN,
+            ignores_fields: |bytes| watch_ignored_fields::<T>(bytes).1,
         }
     }
 }
@@ -137,18 +150,16 @@ fn lock_cache() -> MutexGuard<'static, Option<HashMap<TypeId, MessageType>>> {
     lock(&CACHE)
 }
 
-/// A function that looks up the cached [description](MessageType::of) of a message type.
-pub(crate) type FindType = fn() -> Option<MessageType>;
+/// [`MessageType::of`] for some message type.
+pub(crate) type FindType = fn() -> MessageType;
 
 impl MessageType {
     /// Returns the description of `M`.
     ///
-    /// The fields are discovered by running the type's `Deserialize` on sample values. Fields that cannot be
-    /// discovered this way are unknown, and match any type. The fields inside
-    /// [JSON](PeerMessage::IS_JSON) are not described, so they are not compared either.
+    /// The fields are discovered by running the type's `Deserialize` on sample values.
     pub fn of<M: PeerMessage>() -> Self {
-        if let Some(cached) = Self::find::<M>() {
-            return cached;
+        if let Some(cached) = lock_cache().as_ref().and_then(|cache| cache.get(&TypeId::of::<M>())) {
+            return cached.clone();
         }
 
         let described = Self(Arc::new(TypeDescription::of::<M>()));
@@ -159,23 +170,35 @@ impl MessageType {
         entry.or_insert(described).clone()
     }
 
-    /// Returns the description of `M` if it has already been created.
-    pub(crate) fn find<M: PeerMessage>() -> Option<Self> {
-        lock_cache().as_ref()?.get(&TypeId::of::<M>()).cloned()
-    }
-
     /// Looks up a previously described type by its [tagged KIND](Self::tagged_kind), which is its `KIND`
     /// followed by a fingerprint of its fields.
     pub(crate) fn with_tagged_kind(tagged: &[u8]) -> Option<Self> {
         let cache = lock_cache();
         let mut types = cache.as_ref()?.values();
-        types.find(|cached| cached.tagged_kind().map(str::as_bytes) == Some(tagged)).cloned()
+        types.find(|cached| cached.tagged_kind().as_bytes() == tagged).cloned()
     }
 
-    /// Returns the type's `KIND` followed by a fingerprint of the type's fields. Returns `None` if the `KIND`
-    /// is too long to leave space for the fingerprint.
-    pub(crate) fn tagged_kind(&self) -> Option<&str> {
-        self.0.tagged_kind.as_deref()
+    /// Returns the type's `KIND` followed by a fingerprint of the type's fields.
+    pub(crate) fn tagged_kind(&self) -> &str {
+        &self.0.tagged_kind
+    }
+
+    /// Fails if this process has described another type with the same derived `KIND`. The derive macro cannot see a
+    /// type in another crate of the package.
+    pub(crate) fn check_kind_is_unique(&self) -> Result<(), String> {
+        let Some(own_crate) = self.0.derived_in else { return Ok(()) };
+        let is_twin = |other: &&Self| {
+            other.kind() == self.kind()
+                && other.0.derived_in.is_some_and(|other_crate| other_crate != own_crate)
+        };
+        let cache = lock_cache();
+        let Some(twin) = cache.iter().flat_map(HashMap::values).find(is_twin) else { return Ok(()) };
+        Err(format!(
+            "{} and {} have the same derived KIND {:?}; rename one, or set `#[peer_message(kind = \"..\")]`",
+            self.name(),
+            twin.name(),
+            self.kind()
+        ))
     }
 
     /// Returns the Rust name of the type, including its module path.
@@ -190,12 +213,11 @@ impl MessageType {
 
     /// Checks whether a handler for the type `served` can receive messages of this type. Returns `None` if
     /// the types are compatible. Otherwise, returns the reason why the receiving node would reject the
-    /// messages.
+    /// messages, or those that have a value for a replaced JSON field.
     ///
     /// A difference in the result type affects only requests. The `KIND`s are not compared.
     pub fn differs_from(&self, served: &Self) -> Option<String> {
-        let mismatch = self.schema().against(served.schema());
-        refusal_reason(&mismatch)
+        refusal_reason(&served.compare(self.parsed(), served.parsed()))
     }
 
     /// Returns the encoded description of the type's fields.
@@ -203,32 +225,45 @@ impl MessageType {
     /// Store or send the description with encoded values, so that a later release can
     /// [check](Self::check_written_as) compatibility before decoding.
     pub fn description(&self) -> &[u8] {
-        &self.0.encoded_schema
+        &self.0.encoded
     }
 
     /// Checks that values encoded from another type can be safely decoded as this type. Pass the other type's
     /// [`description`](Self::description) as the argument.
     ///
-    /// Result types are not compared. An empty or unreadable description matches any type, because it may
-    /// come from an earlier or a later release.
+    /// Result types are not compared, and neither are the fields inside JSON.
     ///
     /// # Errors
     /// Fails if a difference between the types would cause a value to be decoded incorrectly. The error
-    /// describes the first such difference, and names the affected field.
+    /// describes the first such difference, and names the affected field. Also fails if the description is malformed.
     pub fn check_written_as(&self, description: &[u8]) -> Result<(), String> {
-        if description == self.description() {
-            return Ok(());
-        }
-        let Ok(written) = Schema::read(description) else { return Ok(()) };
+        self.replaced_fields(description).map(drop)
+    }
 
-        match written.against(self.schema()).message {
+    /// Works like [`check_written_as`](Self::check_written_as), and returns the [replaced](Mismatch::replaced) fields.
+    pub(crate) fn replaced_fields(&self, description: &[u8]) -> Result<Vec<Difference>, String> {
+        if description == self.description() {
+            return Ok(Vec::new());
+        }
+        let written =
+            Description::read(description).map_err(|_| "the description of its type is malformed")?;
+
+        let mismatch = self.compare(&written, self.parsed());
+        match mismatch.message {
             Some(difference) => Err(difference.to_string()),
-            None => Ok(()),
+            None => Ok(mismatch.replaced),
         }
     }
 
+    /// Returns whether a cast or a broadcast is safe to decode, although its sender has not described its type.
+    pub(crate) fn needs_no_description(&self, wire_kind: &str, bytes: &[u8]) -> bool {
+        let baseline = &self.parsed().baseline.message;
+        let is_same_in_baseline = tagged_kind::tag(self.kind(), baseline) == wire_kind;
+        is_same_in_baseline || (is_json(baseline) && !(self.0.ignores_fields)(bytes))
+    }
+
     /// Returns whether both types have the same fields and result, regardless of the type names. A
-    /// [JSON message](PeerMessage::IS_JSON) is like no other type, because its fields are not described.
+    /// [JSON message](PeerMessage::IS_JSON) is like no other type.
     pub fn is_like(&self, other: &Self) -> bool {
         if self.id() == other.id() {
             return true;
@@ -236,12 +271,16 @@ impl MessageType {
         if self.0.is_json || other.0.is_json {
             return false;
         }
-        self.schema().against(other.schema()) == Mismatch::default()
+        self.parsed().compare(other.parsed(), Schema::against) == Mismatch::default()
     }
 
-    /// Compares the sender's schema for this message type (`sent`) with the receiver's schema (`served`), and
-    /// returns the differences. Either `sent` or `served` must be this node's own schema for the type.
-    pub(crate) fn compare(&self, sent: &Schema, served: &Schema) -> Mismatch {
+    /// Compares the sender's description of this message type (`sent`) with the receiver's (`served`), and
+    /// returns the differences. One of the two must describe this type.
+    pub(crate) fn compare(&self, sent: &Description, served: &Description) -> Mismatch {
+        sent.compare(served, |sent, served| self.compare_schemas(sent, served))
+    }
+
+    fn compare_schemas(&self, sent: &Schema, served: &Schema) -> Mismatch {
         let outer = sent.against(served);
         let Some((sent_payload, served_payload)) = self.payload_schemas(sent, served) else { return outer };
 
@@ -249,38 +288,32 @@ impl MessageType {
         // so `outer` tolerates a missing last field that in fact breaks every message. The field paths in `inner`
         // also omit the envelope, which the application does not know.
         let inner = sent_payload.against(&served_payload);
-        Mismatch {
-            message: inner.message.or(outer.message),
-            result: inner.result.or(outer.result),
-            harmless: inner.harmless,
-        }
+        Mismatch { message: inner.message.or(outer.message), result: inner.result.or(outer.result), ..inner }
     }
 
     /// Describes the differences that can make the receiver refuse all or only some messages. Returns `None`
     /// if there are none. The arguments are those of [`compare`](Self::compare).
-    pub(crate) fn why_messages_may_fail(&self, sent: &Schema, served: &Schema) -> Option<String> {
-        let mismatch = self.compare(sent, served);
-        if let Some(reason) = refusal_reason(&mismatch) {
+    pub(crate) fn why_messages_may_fail(&self, sent: &Description, served: &Description) -> Option<String> {
+        if let Some(reason) = refusal_reason(&self.compare(sent, served)) {
             return Some(reason);
         }
 
-        // Of the accepted differences in the message, all but renames can make individual messages fail. The
-        // messages are compared again, because `mismatch.harmless` also lists the differences in the result.
-        let comparison = match self.payload_schemas(sent, served) {
-            Some((sent_payload, served_payload)) => {
-                compare_shapes(&sent_payload.message, &served_payload.message)
+        // The messages are compared again, because the first comparison also lists the differences in the result.
+        let changes = sent.compare(served, |sent, served| {
+            let payloads = self.payload_schemas(sent, served);
+            let (sent, served) = payloads.as_ref().map_or((sent, served), |(sent, served)| (sent, served));
+            Mismatch {
+                harmless: compare_shapes(&sent.message, &served.message).harmless,
+                ..Mismatch::default()
             }
-            None => compare_shapes(&sent.message, &served.message),
-        };
-        let mut changes = comparison.harmless;
-        changes.retain(|change| !matches!(change, Difference::Renamed { .. }));
-        if changes.is_empty() { None } else { Some(list_changes(&changes)) }
+        });
+        if changes.harmless.is_empty() { None } else { Some(list_changes(&changes.harmless)) }
     }
 
-    /// Returns whether this type is JSON or an envelope for JSON, and `sent` has another Rust path. No other difference
-    /// between two JSON types is visible.
+    /// Returns whether this type is JSON or an envelope for JSON, and `sent` has another Rust path. Two JSON types may
+    /// have no other difference.
     pub(crate) fn is_json_with_other_path(&self, sent: &Schema) -> bool {
-        let local = self.schema();
+        let local = &self.parsed().baseline;
         if !self.0.is_envelope {
             return self.0.is_json && sent.name != local.name;
         }
@@ -289,7 +322,7 @@ impl MessageType {
         if type_arguments(&sent.name) == type_arguments(&local.name) {
             return false;
         }
-        payload_schema(local).is_some_and(|payload| payload.message == json_shape())
+        payload_schema(local).is_some_and(|payload| is_json(&payload.message))
     }
 
     /// If this type is an envelope, returns the schemas of the payloads in `sent` and `served`.
@@ -304,8 +337,8 @@ impl MessageType {
         self.0.id
     }
 
-    pub(crate) fn schema(&self) -> &Schema {
-        &self.0.schema
+    pub(crate) fn parsed(&self) -> &Description {
+        &self.0.description
     }
 }
 
@@ -315,13 +348,16 @@ impl fmt::Debug for MessageType {
     }
 }
 
-/// Describes the difference that makes the receiver refuse all messages or all requests, if there is one.
+/// Describes the difference that makes the receiver refuse all messages, all requests, or the messages with a replaced
+/// field.
 pub(crate) fn refusal_reason(mismatch: &Mismatch) -> Option<String> {
-    if let Some(difference) = &mismatch.message {
-        return Some(difference.to_string());
-    }
-    let difference = mismatch.result.as_ref()?;
-    Some(format!("in the result {difference}"))
+    let in_message = mismatch.message.as_ref().or(mismatch.replaced.first()).map(ToString::to_string);
+    in_message.or_else(|| Some(format!("in the result {}", mismatch.result.as_ref()?)))
+}
+
+/// Returns what [`refusal_reason`] applies to.
+pub(crate) fn refused_calls(mismatch: &Mismatch) -> &'static str {
+    if mismatch.message.is_some() || !mismatch.replaced.is_empty() { "messages" } else { "requests" }
 }
 
 /// Formats the first few differences for a log line.
@@ -353,21 +389,9 @@ fn type_arguments(name: &str) -> Option<&str> {
     Some(arguments)
 }
 
-/// Returns the shape that all JSON values have in common.
-fn json_shape() -> Shape {
-    shape::<Json<()>>()
-}
-
-/// Discovers the serialized structure of `T` by running its `Deserialize` implementation on sample values.
-/// Parts that cannot be discovered this way are marked as unknown.
-pub(crate) fn shape<T: DeserializeOwned>() -> Shape {
-    let mut tracer = Tracer::default();
-    let mut needs_pass = true;
-    while needs_pass {
-        // If the type's `Deserialize` panics, the rest of the shape stays unknown.
-        needs_pass = catch(|| tracer.pass::<T>()).unwrap_or(false);
-    }
-    tracer.shape()
+/// Returns whether a baseline shape is that of a JSON text.
+fn is_json(shape: &Shape) -> bool {
+    *shape == trace::<Json<()>>(Mode::Baseline)
 }
 
 #[cfg(test)]
@@ -412,11 +436,7 @@ mod tests {
         assert_eq!((add.kind(), add.name().ends_with("::Add")), ("a/1", true));
         assert!(add.is_like(&add) && add.is_like(&MessageType::of::<Copied>()));
         assert!(!add.is_like(&MessageType::of::<Other>()) && !add.is_like(&MessageType::of::<Responses>()));
-        assert_eq!(
-            add.differs_from(&MessageType::of::<Other>()),
-            None,
-            "renamed fields are not provably incompatible"
-        );
+        assert!(add.differs_from(&MessageType::of::<Other>()).unwrap().starts_with("`a` is read as `x`; "));
         assert_eq!(
             add.differs_from(&MessageType::of::<Responses>()).as_deref(),
             Some("in the result `it` is written as text and read as u64")
@@ -424,10 +444,10 @@ mod tests {
     }
 
     #[test]
-    fn description_of_swapped_fields_is_refused_and_a_missing_one_is_accepted() {
+    fn description_of_swapped_fields_and_a_missing_one_are_refused() {
         let add = MessageType::of::<Add>();
         assert_eq!(add.check_written_as(MessageType::of::<Responses>().description()), Ok(()));
-        assert_eq!(add.check_written_as(&[]), Ok(()));
+        assert_eq!(add.check_written_as(&[]).unwrap_err(), "the description of its type is malformed");
         assert_eq!(
             add.check_written_as(MessageType::of::<Swapped>().description()).unwrap_err(),
             "`b` is written as number 1 and read as number 2"

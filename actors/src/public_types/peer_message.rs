@@ -20,14 +20,17 @@ use memberlist_protocol::wire::WireError;
 use memberlist_protocol::wire::handler_name::MAX_NUMBERED_KIND;
 use memberlist_protocol::wire::message::MAX_KIND;
 use memberlist_protocol::wire::native as codec;
+use memberlist_protocol::wire::tagged_kind::MAX_UNTAGGED;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::public_types::embedded::Embedded;
 use crate::public_types::handler_span::HandlerSpan;
 use crate::public_types::json::Json;
 use crate::public_types::json::fields::decode_value;
 use crate::public_types::message_type::MessageType;
-use crate::public_types::{AskError, SendError, readable};
+use crate::public_types::readable::{self, write_faithfully, write_with_check};
+use crate::public_types::{AskError, SendError};
 use crate::supervisor::catch;
 
 /// An actix message that can be sent to other nodes. The type must be serializable, and must have a name
@@ -77,14 +80,30 @@ use crate::supervisor::catch;
 pub trait PeerMessage:
     Message<Result: Serialize + DeserializeOwned + Send> + Serialize + DeserializeOwned + Send + 'static
 {
-    /// The name of the type on the wire. It must be 1 to 64 bytes long, and the same on all nodes.
+    /// The name of the type on the wire. It must be the same on all nodes, and 1 to 64 bytes long. A cast or a
+    /// broadcast compiles only with at most 58 bytes.
     ///
     /// Two types on the same node must not share a `KIND`. If they do, `ClusterBuilder::start` or
     /// `Services::register` fails. `Cluster::serve` instead keeps the type that was registered first, and
     /// logs both of the conflicting types.
     ///
-    /// A derived `KIND` has no module, so `files::Delete` and `users::Delete` in one package need explicit kinds.
-    /// Otherwise one handler can receive both. For JSON types, the receiver then logs one warning with both paths.
+    /// A derived `KIND` has no module, so `files::Delete` and `users::Delete` in one crate compile only with an explicit
+    /// `KIND` or another version. If one is in a package's library and the other in its binary, a process that has used
+    /// one type can neither send nor serve the other.
+    ///
+    /// ```compile_fail,E0428
+    /// # use {actix::Message, actix_memberlist::PeerMessage, serde::{Deserialize, Serialize}};
+    /// #[derive(Message, PeerMessage, Serialize, Deserialize)]
+    /// #[rtype(result = "()")]
+    /// struct Delete(u64);
+    ///
+    /// mod users {
+    /// #   use {actix::Message, actix_memberlist::PeerMessage, serde::{Deserialize, Serialize}};
+    ///     #[derive(Message, PeerMessage, Serialize, Deserialize)]
+    ///     #[rtype(result = "()")]
+    ///     struct Delete(u64);
+    /// }
+    /// ```
     const KIND: &'static str;
 
     /// The priority class of the message; see [`Lane`]. The default is `Ordered`.
@@ -96,12 +115,11 @@ pub trait PeerMessage:
     /// Changing the constant requires a new [`KIND`](Self::KIND). It has no effect where the type is a field or
     /// the result of another message, or a value of a shared map.
     ///
-    /// Fields are checked only when a value is decoded. A message with an unknown variant, or without a required field,
+    /// A message with an unknown variant, or without a required field,
     /// fails with `NotSent::Never(Undecodable)`, and the receiver logs the cause. Such a result fails with
     /// `AskError::Reply` after the handler has run.
     ///
-    /// The type check cannot detect a change of the constant in a struct whose only field is a `Json`. If a
-    /// whole message and its whole result are already wrapped, the attribute can replace both wrappers
+    /// If a whole message and its whole result are already wrapped, the attribute can replace both wrappers
     /// without a new version.
     const IS_JSON: bool = false;
 
@@ -113,12 +131,17 @@ pub trait PeerMessage:
     /// exists only to declare the payload's type. Peers check the payload types for compatibility as if the
     /// payloads were sent directly.
     const IS_ENVELOPE: bool = false;
+
+    /// For a derived `KIND`, the library or binary that defines the type.
+    #[doc(hidden)]
+    const DERIVED_IN: Option<&'static str> = None;
 }
 
 impl<T: PeerMessage> PeerMessage for Json<T> {
     const KIND: &'static str = T::KIND;
     const LANE: Lane = T::LANE;
     const IS_JSON: bool = T::IS_JSON;
+    const DERIVED_IN: Option<&'static str> = T::DERIVED_IN;
 }
 
 /// A message together with its sender, for handlers that were registered with
@@ -205,6 +228,16 @@ pub(crate) const fn check_numbered<M: PeerMessage>() {
     }
 }
 
+/// Checks at compile time that the `KIND` leaves room for the fingerprint by which a receiver checks the type.
+pub(crate) const fn check_tagged<M: PeerMessage>() {
+    const {
+        assert!(
+            M::KIND.len() <= MAX_UNTAGGED,
+            "the KIND of a cast, a broadcast or a `Shared` value must be at most 58 bytes long"
+        );
+    }
+}
+
 /// Encodes a message in the format that nodes exchange. Use [`from_bytes`](crate::from_bytes) to decode it.
 ///
 /// The default encoding is not self-describing. If another release will read the bytes, use
@@ -249,44 +282,56 @@ pub fn decode<M: PeerMessage>(bytes: &[u8]) -> Result<M, String> {
     decoded.map_err(|error| readable::why_not::<M>(bytes).unwrap_or_else(|| error.to_string()))
 }
 
-/// Decodes a message like [`decode`], but neither catches a panic nor explains a failure.
-#[inline]
-pub(crate) fn decode_unguarded<M: PeerMessage>(bytes: &[u8]) -> Result<M, WireError> {
-    if M::IS_JSON { codec::decode_payload(bytes).map(Json::into_inner) } else { codec::decode_payload(bytes) }
+/// Works like [`decode`] for the message `M` or its result `T` from a peer, which must not have renamed JSON fields.
+///
+/// # Errors
+/// Returns the reason, which quotes no value.
+pub fn decode_received<M: PeerMessage, T: Serialize + DeserializeOwned + 'static>(
+    bytes: &[u8],
+) -> Result<T, String> {
+    if let Ok(Ok(value)) = catch(|| decode_unguarded::<M, T>(bytes)) {
+        return Ok(value);
+    }
+    Err(why_undecodable::<M, T>(bytes).unwrap_or_else(|| WireError::Malformed.to_string()))
 }
 
-/// Explains why `bytes` are not a valid `M`, if the cause is known. The text quotes no value, so it can be logged.
+/// Works like [`decode_received`], but neither catches a panic nor explains a failure.
+#[inline]
+pub(crate) fn decode_unguarded<M: PeerMessage, T: Serialize + DeserializeOwned + 'static>(
+    bytes: &[u8],
+) -> Result<T, WireError> {
+    if M::IS_JSON {
+        codec::decode_payload(bytes).map(|received: Embedded<M, T>| received.0)
+    } else {
+        codec::decode_payload(bytes)
+    }
+}
+
+/// Explains why [`decode_received`] fails, if the cause is known. The text quotes no value, so it can be logged.
 #[cold]
-pub fn why_undecodable<M: PeerMessage>(bytes: &[u8]) -> Option<String> {
-    if M::IS_JSON { decode::<M>(bytes).err() } else { readable::why_not::<M>(bytes) }
+pub fn why_undecodable<M: PeerMessage, T: Serialize + DeserializeOwned + 'static>(
+    bytes: &[u8],
+) -> Option<String> {
+    if M::IS_JSON { decode_value::<Embedded<M, T>>(bytes).err() } else { readable::why_not::<T>(bytes) }
 }
 
 /// Decodes the response to a request of type `M`.
 #[inline]
 pub(crate) fn decode_result<M: PeerMessage>(bytes: &[u8]) -> Result<M::Result, AskError> {
-    if M::IS_JSON {
-        decode_value(bytes).map(Json::into_inner).map_err(AskError::Reply)
-    } else {
-        readable::decode_response(bytes)
-    }
+    decode_received::<M, M::Result>(bytes).map_err(AskError::Reply)
 }
 
 /// Encodes a message into the empty buffer `out`, and checks that a receiver could decode it. The first message of a
 /// type also creates the type's description.
 pub(crate) fn write<M: PeerMessage>(msg: &M, out: &mut Vec<u8>) -> Result<(), SendError> {
-    let is_first_of_type = if M::IS_JSON {
-        codec::encode_payload(&Json(msg), out).map_err(SendError::Encode)?;
-        readable::check::<Json<M>>(out).map_err(SendError::Encode)?
+    // This also caches the description, so that no link has to trace the type.
+    let check_type = || MessageType::of::<M>().check_kind_is_unique();
+    let written = if M::IS_JSON {
+        write_with_check::<Json<M>>(&Json(msg), out, check_type)
     } else {
-        codec::encode_payload(msg, out).map_err(SendError::Encode)?;
-        readable::check::<M>(out).map_err(SendError::Encode)?
+        write_with_check::<M>(msg, out, check_type)
     };
-
-    if is_first_of_type {
-        // This caches the description of the type, which links then send to their peers.
-        MessageType::of::<M>();
-    }
-    Ok(())
+    written.map_err(SendError::Encode)
 }
 
 /// Maximum capacity of the encoding buffer that a thread retains, in bytes.
@@ -313,13 +358,17 @@ fn keep_buffer(bytes: Vec<u8>) {
     }
 }
 
-/// Encodes any value as [`encode`] would encode a message, and passes the bytes to `use_bytes`.
+/// Encodes any `T`, or a reference that is written like one, as [`encode`] would encode a message. Passes the bytes to
+/// `use_bytes`.
 ///
 /// # Errors
-/// Returns the reason if the value cannot be encoded.
-pub fn encode_value(value: &impl Serialize, use_bytes: &mut dyn FnMut(&[u8])) -> Result<(), String> {
+/// Returns the reason if the value cannot be encoded, or if it would be read back as another value.
+pub fn encode_value<T: Serialize + DeserializeOwned>(
+    value: &impl Serialize,
+    use_bytes: &mut dyn FnMut(&[u8]),
+) -> Result<(), String> {
     let mut bytes = take_buffer();
-    let result = codec::encode_payload(value, &mut bytes);
+    let result = write_faithfully::<T>(value, &mut bytes);
     if result.is_ok() {
         use_bytes(&bytes);
     }

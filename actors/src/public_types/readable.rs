@@ -1,146 +1,126 @@
-//! Checks, before a message is sent, that the receiver will be able to decode it.
+//! Encodes values, and checks that a reader with the same type would get them back.
 //!
-//! bincode can encode some types that it cannot decode. The `Deserialize` of such a type requires a
-//! self-describing format. The receiver could report the failure only as a type mismatch, so the sender
-//! decodes a sample of its own messages.
-//!
-//! Messages of each type are grouped into *sample classes* by their first byte and their length. This tends
-//! to put different enum variants into different classes. The sender decodes the first message in each class.
+//! Any value with a new [feature](features), such as a variant, is decoded again, and must keep its features. A value
+//! that will be stored is always decoded, because no reader could report a failure to its writer.
 
-use std::any::TypeId;
-use std::cell::RefCell;
-use std::collections::HashMap;
-use std::collections::hash_map::Entry;
-use std::hash::{BuildHasherDefault, Hasher};
+use std::any::type_name;
 
 use memberlist_protocol::wire::native as codec;
 use memberlist_protocol::wire::native::Unreadable;
+use memberlist_protocol::wire::native::features::{self, Feature, Features};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::public_types::AskError;
 use crate::public_types::json::errors::is_decoding_error;
+use crate::public_types::json::fields::watch_ignored_fields;
 use crate::supervisor::catch;
 
-/// The number of sample classes per message type. A sample class is a group of similar messages, and the
-/// sender test-decodes the first message in each class. One bit of a `u64` tracks each class.
-const SAMPLE_CLASSES: usize = u64::BITS as usize;
+/// A further check of a type, which is not repeated for every value.
+type CheckType = fn() -> Result<(), String>;
 
-/// Maximum size, in bytes, of a message that the sender test-decodes. Larger messages are slow to decode, and
-/// reveal no more problems than small messages. The limit does not apply until one message of the same type
-/// has passed the test.
-const MAX_SAMPLE_BYTES: usize = 4096;
-
-/// A pass-through hasher for `TypeId`, which is already a hash. With this hasher, a lookup takes 3 ns. With a
-/// general-purpose hasher or a tree, a lookup would take as long as encoding a short message.
-#[derive(Default)]
-struct TypeIdHasher {
-    hash: u64,
-}
-
-impl Hasher for TypeIdHasher {
-    fn write(&mut self, bytes: &[u8]) {
-        for byte in bytes {
-            self.hash = self.hash.rotate_left(8) ^ u64::from(*byte);
-        }
-    }
-
-    #[inline]
-    fn write_u64(&mut self, hash: u64) {
-        self.hash = hash;
-    }
-
-    #[inline]
-    fn finish(&self) -> u64 {
-        self.hash
-    }
-}
-
-thread_local! {
-    /// For each message type, a bitmask of the sample classes that this thread has already test-decoded. A mask of 0
-    /// means that the thread has used the type, but has not test-decoded any message of it.
-    static CHECKED_CLASSES: RefCell<HashMap<TypeId, u64, BuildHasherDefault<TypeIdHasher>>> =
-        const { RefCell::new(HashMap::with_hasher(BuildHasherDefault::new())) };
-}
-
-/// Checks that an encoded message can be decoded. Messages of one type are grouped by first byte and length,
-/// and each thread checks only the first message of each group.
-///
-/// Returns true if this is the first message of its type that this thread has checked.
+/// Encodes a `T`, or a reference that is written like one, into the empty buffer `out`.
 ///
 /// # Errors
-/// Returns the reason why no node could decode the message.
+/// Returns the reason if the value cannot be encoded, or if it would be read back as another value.
 #[inline]
-pub(crate) fn check<T: DeserializeOwned + 'static>(bytes: &[u8]) -> Result<bool, String> {
-    let id = TypeId::of::<T>();
-    let lookup = CHECKED_CLASSES.try_with(|types| types.borrow().get(&id).copied().unwrap_or_default());
-    // The thread-local is unavailable while the thread exits.
-    let Ok(checked_classes) = lookup else { return Ok(false) };
-
-    let class_bit = sample_class_bit(bytes);
-    if checked_classes & class_bit != 0 {
-        return Ok(false);
-    }
-
-    let is_first_of_type = checked_classes == 0;
-    if !is_first_of_type && bytes.len() > MAX_SAMPLE_BYTES {
-        return Ok(false);
-    }
-
-    test_decode::<T>(bytes, class_bit)?;
-    Ok(is_first_of_type)
+pub fn write_faithfully<T: Serialize + DeserializeOwned>(
+    value: &impl Serialize,
+    out: &mut Vec<u8>,
+) -> Result<(), String> {
+    write_with_check::<T>(value, out, || Ok(()))
 }
 
-/// Returns the bit that stands for the sample class of an encoded message.
+/// Works like [`write_faithfully`], and calls `check_type` until it has succeeded on this thread.
 #[inline]
-fn sample_class_bit(bytes: &[u8]) -> u64 {
-    // Variants of an enum differ in the first byte, optional fields in the length. Without the factor, the next
-    // variant and a message that is one byte longer would share a class.
-    let first_byte = bytes.first().copied().unwrap_or_default();
-    let hash = usize::from(first_byte) * 7 + bytes.len();
-    1 << (hash % SAMPLE_CLASSES)
+pub(crate) fn write_with_check<T: Serialize + DeserializeOwned>(
+    value: &impl Serialize,
+    out: &mut Vec<u8>,
+    check_type: CheckType,
+) -> Result<(), String> {
+    let root = type_name::<T>().as_ptr().addr() ^ (check_type as usize).rotate_left(16);
+    let (encoded, has_new_feature) = features::watch(root, || codec::encode_payload(value, out));
+    encoded?;
+    if has_new_feature { verify::<T>(root, value, out, check_type) } else { Ok(()) }
 }
 
-/// Decodes a message, and marks its sample class as checked unless no node could decode the message.
+/// Checks that decoding `bytes`, the encoding of `value`, keeps all features of that value.
 #[cold]
-fn test_decode<T: DeserializeOwned + 'static>(bytes: &[u8], class_bit: u64) -> Result<(), String> {
-    // `Deserialize` is application code, and may panic. A panic does not fail the check.
-    let diagnosis = catch(|| codec::diagnose::<T>(bytes)).unwrap_or(Ok(None));
-    match diagnosis {
-        Ok(Some(cause)) => {
-            return Err(format!("{} ({})", describe_unsupported(cause), std::any::type_name::<T>()));
+fn verify<T: Serialize + DeserializeOwned>(
+    root: usize,
+    value: &impl Serialize,
+    bytes: &[u8],
+    check_type: CheckType,
+) -> Result<(), String> {
+    let written = features_of(root, value);
+    let (decoded, has_ignored_fields) = watch_ignored_fields::<T>(bytes);
+    match decoded {
+        Ok(Ok(decoded)) => {
+            // A type may write fields that it never reads, and that explains the loss of their content.
+            let is_unexplained = |lost: &Feature| *lost == Feature::NullInSome || !has_ignored_fields;
+            if let Some(lost) = written.lost_in(&features_of(root, &decoded)).find(is_unexplained) {
+                return Err(format!("in {}, {lost}", type_name::<T>()));
+            }
+            if !has_ignored_fields && keeps_changing(&decoded, bytes.len()) {
+                return Err(format!("{} ({})", describe_unsupported(Unreadable::Uneven), type_name::<T>()));
+            }
         }
-        // A `Json` value cannot decode its own text.
-        Err(message) if is_decoding_error(&message) => {
-            return Err(format!("the value cannot be read back: {message}"));
+        Ok(Err(_)) if !matches!(catch(|| codec::decode_payload::<T>(&[])), Ok(Ok(_))) => {
+            return Err(why_unreadable::<T>(bytes));
         }
-        // Decoding has succeeded, or has failed for a reason that is unrelated to the format.
-        Ok(None) | Err(_) => {}
+        // A type that is only meant to be sent reads nothing, or panics.
+        Ok(Err(_)) | Err(_) => {}
     }
 
-    let _ = CHECKED_CLASSES.try_with(|types| {
-        *types.borrow_mut().entry(TypeId::of::<T>()).or_default() |= class_bit;
-    });
+    check_type()?;
+    written.mark_verified();
     Ok(())
 }
 
-/// Records that this thread has used the message type `T`. Returns `true` on the first use of the type.
-pub(crate) fn is_new<T: 'static>() -> bool {
-    let was_added = CHECKED_CLASSES.try_with(|types| match types.borrow_mut().entry(TypeId::of::<T>()) {
-        Entry::Vacant(entry) => {
-            entry.insert(0);
-            true
-        }
-        Entry::Occupied(_) => false,
-    });
-    was_added.unwrap_or(true)
+/// Returns whether a value that was decoded from `len` bytes changes its size in two round trips. A type that normalizes
+/// its values changes them only once, but one that reads another structure than it writes never settles.
+fn keeps_changing<T: Serialize + DeserializeOwned>(decoded: &T, len: usize) -> bool {
+    let encode = |value: &T| {
+        let mut bytes = Vec::new();
+        codec::encode_payload(value, &mut bytes).map(|()| bytes)
+    };
+    let Ok(Ok(second)) = catch(|| encode(decoded)) else { return false };
+    let third = || encode(&codec::decode_payload(&second).ok()?).ok();
+    second.len() != len && catch(third).ok().flatten().is_none_or(|third| third.len() != second.len())
 }
 
-/// Decodes the response to a request.
-pub(crate) fn decode_response<R: DeserializeOwned>(bytes: &[u8]) -> Result<R, AskError> {
-    codec::decode_payload(bytes).map_err(|error| {
-        let reason = why_not::<R>(bytes).unwrap_or_else(|| error.to_string());
-        AskError::Reply(reason)
-    })
+fn features_of(root: usize, value: &impl Serialize) -> Features {
+    Features::of(root, || drop(catch(|| codec::encode_payload(value, &mut Vec::new()))))
+}
+
+/// Encodes a value that will be stored into the empty buffer `out`.
+///
+/// # Errors
+/// Returns the reason if the value cannot be encoded, or if it would not be read back as it is.
+pub(crate) fn write_stored<T: Serialize + DeserializeOwned>(
+    value: &T,
+    out: &mut Vec<u8>,
+) -> Result<(), String> {
+    write_faithfully::<T>(value, out)?;
+    match catch(|| codec::decode_payload::<T>(out).map(drop)) {
+        Ok(Ok(())) => Ok(()),
+        _ => Err(why_unreadable::<T>(out)),
+    }
+}
+
+/// Explains why a type cannot decode its own `bytes`. The text quotes no value.
+#[cold]
+fn why_unreadable<T: DeserializeOwned>(bytes: &[u8]) -> String {
+    let name = type_name::<T>();
+    match catch(|| codec::diagnose::<T>(bytes)) {
+        Ok(Ok(Some(cause))) => format!("{} ({name})", describe_unsupported(cause)),
+        Ok(Err(message)) if is_decoding_error(&message) => {
+            format!("the value cannot be read back: {message}")
+        }
+        _ => format!(
+            "the value cannot be read back: {name} rejects it; if the value is valid, move the variants that serde \
+             skips to the end of their enum"
+        ),
+    }
 }
 
 /// Explains why `bytes` cannot be decoded as `T`. An explanation is available if bincode does not support the

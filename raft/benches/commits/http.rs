@@ -101,7 +101,11 @@ impl Client {
         Ok(sender)
     }
 
-    async fn post<T: DeserializeOwned>(&mut self, what: &str, message: impl Serialize) -> Result<T, Failure> {
+    async fn post<T: DeserializeOwned>(
+        &mut self,
+        what: &str,
+        message: impl Serialize + DeserializeOwned,
+    ) -> Result<T, Failure> {
         // Take the connection, so that a cancelled call closes it.
         let mut sender = match self.connection.take() {
             Some(sender) => sender,

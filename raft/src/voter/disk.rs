@@ -257,7 +257,7 @@ impl Tables<'_> {
         match write {
             Write::Identity(id, owner) => {
                 self.set("format", &FORMAT)?;
-                self.set("identity", &(id, owner))?;
+                self.set("identity", &(*id, owner.clone()))?;
             }
             Write::Types(types) => self.set("types", types)?,
             Write::Vote(vote) => self.set("vote", &records::Vote::from(*vote))?,
@@ -294,7 +294,7 @@ impl Tables<'_> {
         Ok(())
     }
 
-    fn set(&mut self, key: &str, value: &impl Serialize) -> Result<(), Failure> {
+    fn set<T: Serialize + DeserializeOwned>(&mut self, key: &str, value: &T) -> Result<(), Failure> {
         self.meta.insert(key, &*encode(value)?)?;
         Ok(())
     }

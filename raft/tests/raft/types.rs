@@ -290,3 +290,75 @@ fn incompatible_voter_neither_bootstraps_nor_joins_a_group() {
         assert_error_contains(added, &format!("`Deposit.amount` {WRITTEN_SIGNED}"));
     });
 }
+
+/// A string type that rejects every sample of the tracer.
+#[derive(Serialize, Deserialize)]
+#[serde(try_from = "String")]
+pub struct Iban(String);
+
+impl TryFrom<String> for Iban {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        if text.starts_with("DE") { Ok(Self(text)) } else { Err("no IBAN") }
+    }
+}
+
+/// Declares a release of a bank whose command has a validated field, and that answers with the last command's text.
+macro_rules! validating_release {
+    ($name:ident { $($variants:tt)* }) => {
+        #[allow(dead_code, reason = "each release uses some of its variants")]
+        mod $name {
+            use super::*;
+
+            #[derive(Debug, Serialize, Deserialize)]
+            pub enum Action { $($variants)* }
+
+            #[derive(Default, Serialize, Deserialize)]
+            pub struct Bank(String);
+
+            #[derive(Serialize, Deserialize)]
+            pub struct Command { pub iban: Iban, pub action: Action }
+
+            impl StateMachine for Bank {
+                const NAME: &'static str = "bank";
+                type Command = Command;
+                type Outcome = ();
+                type Query = ();
+                type Answer = String;
+
+                fn apply(&mut self, command: Command) {
+                    self.0 = format!("{:?}", command.action);
+                }
+
+                fn query(&self, (): ()) -> String {
+                    self.0.clone()
+                }
+            }
+        }
+    };
+}
+
+validating_release!(paying { Pay(u32), #[serde(skip)] Local, Refund, Close });
+validating_release!(replaced { Withdraw(u32), Refund, Close });
+validating_release!(extended { #[serde(alias = "Pay")] Transfer(u64), Refund, Close, Reopen });
+
+#[test]
+fn command_that_would_be_misread_is_refused_and_a_compatible_change_opens_the_file() {
+    paused(async {
+        let mut group = Bank::bootstrapped(20, 1).await;
+        deploy::<paying::Bank>(&mut group, 0).await.unwrap();
+        let client = handle::<paying::Bank>(&group, 0);
+        let command = |action| paying::Command { iban: Iban("DE1".to_owned()), action };
+        client.write(&command(paying::Action::Pay(5)), secs(60)).await.unwrap();
+        let after_skipped = client.write(&command(paying::Action::Refund), secs(60)).await;
+        assert_error_contains(after_skipped, "the variant `Refund` is not read back as itself");
+
+        assert_error_contains(
+            deploy::<replaced::Bank>(&mut group, 0).await,
+            "`action.Pay` is read as `action.Withdraw`",
+        );
+        deploy::<extended::Bank>(&mut group, 0).await.unwrap();
+        assert_eq!(handle::<extended::Bank>(&group, 0).read(&(), secs(60)).await.unwrap(), "Transfer(5)");
+    });
+}

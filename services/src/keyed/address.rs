@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix_memberlist::internal::{encode_message, needing_work, with_obstacle};
+use actix_memberlist::internal::{decode_received, encode_message, needing_work, with_obstacle};
 use actix_memberlist::{AskError, NodeId, PeerMessage, ReadinessCheck};
 use ecow::EcoString;
 use tokio::time::Instant;
@@ -15,7 +15,7 @@ use super::host::supervisor::HostHandle;
 use super::key::MAX_KEY;
 use super::reporting::stats::KeyedStats;
 use super::routing::error::{KeyedError, NotHandled};
-use super::routing::messages::{DeleteState, Deliver, IS_NESTED, decode_result};
+use super::routing::messages::{DeleteState, Deliver, IS_NESTED};
 use super::routing::payload::Payload;
 use super::routing::redirects::Route;
 use crate::eligibility::{StartupHold, add_hold, is_eligible};
@@ -196,7 +196,7 @@ impl KeyedActor {
             let mut request = Deliver::<M> { key, ticket, body, of: None };
 
             let result = route.ask(slot, called_at, within.min(MAX_DURATION), &mut request).await?;
-            decode_result::<M>(&result).map_err(|why| KeyedError::Unknown(AskError::Reply(why)))
+            decode_received::<M, M::Result>(&result).map_err(|why| KeyedError::Unknown(AskError::Reply(why)))
         }
     }
 

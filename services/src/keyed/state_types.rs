@@ -7,7 +7,7 @@
 use std::any::{Any, TypeId, type_name};
 
 use actix::Message;
-use actix_memberlist::internal::{decode_value, unknown_fields};
+use actix_memberlist::internal::{baseline_description, decode_value, unknown_fields};
 use actix_memberlist::{Json, MessageType, PeerMessage, from_bytes};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -45,6 +45,7 @@ struct StateType {
     kind: &'static str,
     name: &'static str,
     schema: MessageType,
+    baseline_description: Bytes,
     decode: fn(&[u8]) -> Result<AnyState, String>,
 }
 
@@ -52,12 +53,26 @@ impl StateType {
     fn of<S: PeerMessage>() -> Self {
         let decode = |bytes: &[u8]| from_bytes::<S>(bytes).map(|state| Box::new(state) as AnyState);
         let schema = MessageType::of::<S>();
-        Self { id: TypeId::of::<S>(), kind: S::KIND, name: schema.name(), schema, decode }
+        let baseline_description = baseline_description(&schema).into();
+        Self {
+            id: TypeId::of::<S>(),
+            kind: S::KIND,
+            name: schema.name(),
+            schema,
+            baseline_description,
+            decode,
+        }
+    }
+
+    fn has_written(&self, state: &HandedState) -> bool {
+        self.baseline_description == state.description || self.schema.description() == state.description
     }
 
     /// Decodes a state, unless its description shows that this type would misread it.
     fn check_and_decode(&self, state: &HandedState) -> Result<AnyState, String> {
-        self.schema.check_written_as(&state.description)?;
+        if !self.has_written(state) {
+            self.schema.check_written_as(&state.description)?;
+        }
         (self.decode)(&state.bytes)
     }
 }
@@ -98,8 +113,9 @@ impl StateTypes {
             current.kind = kind;
         }
 
-        let schema = MessageType::of::<Json<KeptState>>();
-        Format { kind: kind.into(), description: Bytes::copy_from_slice(schema.description()) }
+        // Stores compare these bytes, so all versions must have the same.
+        let description = StateType::of::<Json<KeptState>>().baseline_description;
+        Format { kind: kind.into(), description }
     }
 
     pub(crate) fn add_migration<Old: PeerMessage, New: 'static>(
@@ -162,6 +178,17 @@ impl StateTypes {
         Ok(())
     }
 
+    /// Checks that the current type can read the bytes that it has written.
+    pub(crate) fn read_back(&self, bytes: &[u8]) -> Result<(), String> {
+        let Some(current) = &self.current else { return Ok(()) };
+        (current.decode)(bytes).map(drop).map_err(|why| {
+            format!(
+                "{} cannot read what it has written: {why}; a field that may be omitted needs a `default`",
+                current.name
+            )
+        })
+    }
+
     /// Checks that a handed-off actor state can be decoded. If not, the error describes the type mismatch.
     pub(crate) fn check(&self, state: &HandedState) -> Result<(), String> {
         if !is_placeholder(state) {
@@ -208,8 +235,8 @@ impl StateTypes {
         let older_types = self.migrations.iter().map(|migration| &migration.from);
         let same_kind = older_types.chain(&self.current).filter(|known| known.kind == &*state.kind);
 
-        let identical = same_kind.clone().filter(|known| known.schema.description() == state.description);
-        let different = same_kind.filter(|known| known.schema.description() != state.description);
+        let identical = same_kind.clone().filter(|known| known.has_written(state));
+        let different = same_kind.filter(|known| !known.has_written(state));
         identical.chain(different)
     }
 }

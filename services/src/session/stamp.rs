@@ -62,7 +62,7 @@ impl Stamp {
     pub(super) fn encode(&self) -> Option<String> {
         let mut text = None;
         let mut store_as_text = |bytes: &[u8]| text = Some(BASE64_NOPAD.encode(bytes));
-        encode_value(self, &mut store_as_text).ok()?;
+        encode_value::<Self>(self, &mut store_as_text).ok()?;
         text
     }
 

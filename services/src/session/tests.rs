@@ -1,7 +1,7 @@
 //! Replicas of different releases share sessions, so these formats must not change.
 
 use actix_memberlist::Json;
-use actix_memberlist::internal::encode_value;
+use actix_memberlist::internal::encode_payload;
 use serde::Serialize;
 use serde_json::json;
 
@@ -14,7 +14,7 @@ use super::revocations::Revocation;
 /// Encodes a key or a value as a shared map does.
 fn encode(value: &impl Serialize) -> Vec<u8> {
     let mut encoded = Vec::new();
-    encode_value(value, &mut |bytes| encoded = bytes.to_vec()).unwrap();
+    encode_payload(value, &mut encoded).unwrap();
     encoded
 }
 

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use actix::Recipient;
-use actix_memberlist::internal::{SavedSpan, lock, now, report_unreadable, spawn};
+use actix_memberlist::internal::{SavedSpan, decode_received, lock, now, report_unreadable, spawn};
 use actix_memberlist::peer_messages::FromPeer;
 use actix_memberlist::{NodeId, PeerMessage, from_bytes, to_bytes};
 use futures_util::StreamExt;
@@ -168,7 +168,7 @@ impl<M: PeerMessage + Sync> Hub<M> {
     /// Decodes a message that has arrived in pieces, and reports a failure. The link that carried the pieces saw only
     /// bytes, so it cannot report the failure itself.
     fn decode_pieces(&self, from: &NodeId, whole: &[u8]) -> Option<M> {
-        let message = from_bytes(whole).ok();
+        let message = decode_received::<M, M>(whole).ok();
         if message.is_none()
             && let Some(services) = self.services.upgrade()
             && let Some(node) = services.node.upgrade()

@@ -6,12 +6,13 @@ use bincode::error::{DecodeError, EncodeError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use self::all_fields::AllFields;
 use self::bounds::Bounded;
+pub use self::checked::Checked;
 use crate::wire::WireError;
 
-mod all_fields;
 mod bounds;
+mod checked;
+pub mod features;
 
 /// Maximum memory, in bytes, that a payload may require.
 const MAX_MEMORY: usize = 1 << 30;
@@ -29,7 +30,7 @@ const MAX_ELEMENTS_PER_BYTE: usize = 16;
 /// unchanged on error.
 pub fn encode_payload(value: &impl Serialize, out: &mut Vec<u8>) -> Result<(), String> {
     let start = out.len();
-    match bincode::serde::encode_into_std_write(AllFields::new(value), out, config::standard()) {
+    match bincode::serde::encode_into_std_write(Checked::<_, false>::new(value), out, config::standard()) {
         Ok(_) => Ok(()),
         Err(error) => {
             out.truncate(start);
@@ -95,7 +96,7 @@ pub enum Unreadable {
     Undescribed,
     /// The type deserializes different fields than it serializes.
     #[error(
-        "the type deserializes different fields than it serializes, as with serde's `skip_serializing` or `skip_deserializing`"
+        "the type deserializes different fields than it serializes, as with serde's `skip_serializing`, `skip_deserializing` or `deserialize_with`"
     )]
     Uneven,
 }

@@ -6,8 +6,11 @@
 //! `(a, b, c)`, and a newtype like its content. Names distinguish fields that have the same encoding.
 
 use std::collections::HashMap;
+use std::mem::discriminant;
 
-use super::{Label, Scalar, Schema, Shape};
+use super::{ALIAS_SEPARATOR, Label, Scalar, Schema, Shape};
+
+mod json;
 
 /// The name of the first field in the shape of a JSON value.
 const JSON_MARKER: &str = "json_marker";
@@ -45,15 +48,41 @@ pub enum Difference {
     /// The field exists only in the reader's type.
     #[error("`{0}` is read, and not written")]
     Unwritten(String),
-    /// The writer's type and the reader's type use different names for a field or variant. The meaning may
-    /// still be the same.
-    #[error("`{written}` is read as `{read}`")]
+    /// The writer's type and the reader's type have no name in common for a field or variant.
+    #[error(
+        "`{written}` is read as `{read}`; if only its name has changed, keep the earlier name with `#[serde(rename)]`"
+    )]
     Renamed {
-        /// The writer's name for the field.
+        /// The path of the field in the writer's type.
         written: String,
-        /// The reader's name for the field.
+        /// The path of the field in the reader's type.
         read: String,
     },
+    /// In a JSON text, the reader ignores one field and misses another, which may be the same field.
+    #[error(
+        "`{ignored}` is ignored and `{missing}` is missing; if only a name has changed, keep the earlier name with \
+         `#[serde(rename)]`, and otherwise remove and add fields in separate releases"
+    )]
+    Replaced {
+        /// The path of the field that only the writer's type has.
+        ignored: String,
+        /// The name of that field in the text.
+        key: String,
+        /// The path of the field that only the reader's type has.
+        missing: String,
+    },
+    /// The field is [sealed](Shape::Sealed), and the other type does not have the same.
+    #[error(
+        "`{0}` has changed in a way that cannot be checked, because it is recursive, validated or too deep in a large type"
+    )]
+    Unchecked(String),
+}
+
+impl Difference {
+    /// Returns whether the encodings fit, but the names show that the reader would misread a value.
+    pub(super) fn is_in_names(&self) -> bool {
+        matches!(self, Self::Moved { .. } | Self::Renamed { .. })
+    }
 }
 
 crate::debug_as_display!(Difference);
@@ -88,6 +117,9 @@ pub struct Mismatch {
     /// The differences that do not make the types incompatible. Each is either harmless, or affects only
     /// individual messages.
     pub harmless: Vec<Difference>,
+    /// The [replaced](Difference::Replaced) fields of a message. A message that [has](Difference::affects) one of
+    /// them must be rejected.
+    pub replaced: Vec<Difference>,
 }
 
 impl Schema {
@@ -104,8 +136,11 @@ impl Schema {
         let message = format_difference.or(refused);
 
         // For the result, the handler is the writer.
+        let is_replaced = |difference: &mut Difference| matches!(difference, Difference::Replaced { .. });
+        let replaced = harmless.extract_if(.., is_replaced).collect();
         let result = compare_shapes(&served.result, &self.result, &[], Placement::Inner, &mut harmless).err();
-        Mismatch { message, result, harmless }
+        let result = result.or_else(|| harmless.extract_if(.., is_replaced).next());
+        Mismatch { message, result, harmless, replaced }
     }
 }
 
@@ -137,7 +172,7 @@ fn carried_message(shape: &Shape) -> Option<&Shape> {
 /// Returns the name of a message's format, or `None` if the shape does not show it.
 fn format_of(shape: &Shape) -> Option<&'static str> {
     match shape {
-        Shape::Unknown => None,
+        Shape::Unknown | Shape::Sealed(_) => None,
         Shape::Fields(fields) => match &fields[..] {
             [(name, _marker), _text] if **name == *JSON_MARKER => Some("JSON"),
             // A struct around one value has the same bytes, and may replace that value in a deploy.
@@ -151,7 +186,11 @@ fn format_of(shape: &Shape) -> Option<&'static str> {
 /// Compares the writer's shape with the reader's shape. Unknown shapes are compatible with anything.
 pub fn compare(written: &Shape, read: &Shape) -> Comparison {
     let mut harmless = Vec::new();
-    let refused = compare_shapes(written, read, &[], Placement::AlwaysLast, &mut harmless).err();
+    // The last field of a recursive type also occurs in the middle of a value.
+    let may_be_recursive =
+        [written, read].iter().any(|shape| shape.has_part(&|part| matches!(part, Shape::Sealed(_))));
+    let placement = if may_be_recursive { Placement::Inner } else { Placement::AlwaysLast };
+    let refused = compare_shapes(written, read, &[], placement, &mut harmless).err();
     Comparison { refused, harmless }
 }
 
@@ -174,6 +213,23 @@ enum Segment<'a> {
     Name(&'a str),
     /// The index of an unnamed field.
     Index(usize),
+}
+
+impl Segment<'_> {
+    /// Returns whether both segments are named, but have no name in common.
+    fn contradicts(&self, other: &Self) -> bool {
+        matches!((self, other), (Self::Name(own), Self::Name(others)) if !share_name(own, others))
+    }
+}
+
+/// Returns whether two labels have a name or alias in common.
+fn share_name(label: &str, other: &str) -> bool {
+    label.split(ALIAS_SEPARATOR).any(|name| other.split(ALIAS_SEPARATOR).any(|alias| alias == name))
+}
+
+/// Returns the name in a label without its aliases.
+fn main_name(label: &str) -> &str {
+    label.split_once(ALIAS_SEPARATOR).map_or(label, |(name, _aliases)| name)
 }
 
 type Path<'a> = Vec<Segment<'a>>;
@@ -239,7 +295,7 @@ fn compare_shapes(
     while let Some(written_value) = written_rest.first()
         && let Some(read_value) = read_rest.first()
     {
-        compare_field_names(&written, &written_value.path, &read, &read_value.path, parent, harmless)?;
+        compare_field_names(&written, &written_value.path, &read, &read_value.path, parent)?;
 
         if *written_value.shape == Shape::Unknown || *read_value.shape == Shape::Unknown {
             // One unknown value can stand for several values of the other type, so skip the whole field.
@@ -307,7 +363,17 @@ fn compare_values(
         (Shape::Variants(written), Shape::Variants(read)) => {
             compare_variants(written, read, content_parent, placement, harmless)
         }
-        (Shape::Scalar(written), Shape::Scalar(read)) if written == read => Ok(()),
+        (Shape::Json(written), Shape::Json(read)) => {
+            // The last name is that of the wrapper's own field.
+            let owner = name.rsplit_once('.').map(|(owner, _)| owner);
+            harmless.extend(json::replaced_fields(written, read, owner.as_slice()));
+            Ok(())
+        }
+        (Shape::Json(_), Shape::Scalar(Scalar::Bytes)) | (Shape::Scalar(Scalar::Bytes), Shape::Json(_)) => {
+            Ok(())
+        }
+        (written, read) if written == read => Ok(()),
+        (Shape::Sealed(_), _) | (_, Shape::Sealed(_)) => Err(Difference::Unchecked(name)),
         (written, read) => {
             let difference =
                 Difference::Encoding { name, written: written.to_string(), read: read.to_string() };
@@ -341,18 +407,21 @@ fn compare_field_names(
     read: &FlatShape<'_>,
     read_path: &[Segment<'_>],
     parent: &[&str],
-    harmless: &mut Vec<Difference>,
 ) -> Result<(), Difference> {
     // Find the outermost field at which the paths differ.
     let mut segments = written_path.iter().zip(read_path);
-    let Some(depth) = segments.position(|(written, read)| written != read) else { return Ok(()) };
-    let are_both_named =
-        matches!((written_path[depth], read_path[depth]), (Segment::Name(_), Segment::Name(_)));
-    if !are_both_named {
-        return Ok(());
-    }
-    let written_field = &written_path[..=depth];
-    let read_field = &read_path[..=depth];
+    let depth = segments.clone().position(|(written, read)| written.contradicts(read));
+    let (written_field, read_field) = if let Some(depth) = depth {
+        (&written_path[..=depth], &read_path[..=depth])
+    } else {
+        // If only one type wraps a struct in a tuple, the names of its fields are at different depths.
+        let is_shifted = segments.any(|(written, read)| discriminant(written) != discriminant(read));
+        let innermost = written_path.last().zip(read_path.last());
+        if !is_shifted || !innermost.is_some_and(|(written, read)| written.contradicts(read)) {
+            return Ok(());
+        }
+        (written_path, read_path)
+    };
 
     // If either name exists in both types, that field has moved.
     for field in [written_field, read_field] {
@@ -364,15 +433,10 @@ fn compare_field_names(
         }
     }
 
-    // A renamed struct has several values, but is reported only once.
-    let renamed = Difference::Renamed {
+    Err(Difference::Renamed {
         written: dotted_path(parent, written_field),
         read: dotted_path(parent, read_field),
-    };
-    if harmless.last() != Some(&renamed) {
-        harmless.push(renamed);
-    }
-    Ok(())
+    })
 }
 
 /// A variant of an enum, with its fields.
@@ -391,11 +455,10 @@ fn compare_variants(
         let read_path = variant_path(parent, read_name);
 
         let are_both_named = !written_name.is_empty() && !read_name.is_empty();
-        if are_both_named && written_name != read_name {
+        if are_both_named && !share_name(written_name, read_name) {
             check_not_moved(written_name, written, read, parent)?;
             check_not_moved(read_name, written, read, parent)?;
-            let written_path = variant_path(parent, written_name);
-            harmless.push(Difference::Renamed { written: written_path, read: read_path.clone() });
+            return Err(Difference::Renamed { written: variant_path(parent, written_name), read: read_path });
         }
 
         compare_shapes(written_fields, read_fields, &[&read_path], placement, harmless)?;
@@ -420,7 +483,7 @@ fn check_not_moved(
     read: &[Variant],
     parent: &[&str],
 ) -> Result<(), Difference> {
-    let has_name = |(variant_name, _): &Variant| **variant_name == *name;
+    let has_name = |(variant_name, _): &Variant| share_name(variant_name, name);
     let Some(written_index) = written.iter().position(has_name) else { return Ok(()) };
     let Some(read_index) = read.iter().position(has_name) else { return Ok(()) };
     Err(Difference::Moved {
@@ -456,7 +519,7 @@ fn dotted_path(parent: &[&str], path: &[Segment<'_>]) -> String {
 
     let parent_names = parent.iter().map(|name| (*name).to_owned());
     let field_names = path.iter().map(|segment| match segment {
-        Segment::Name(name) => (*name).to_owned(),
+        Segment::Name(label) => main_name(label).to_owned(),
         Segment::Index(index) => index.to_string(),
     });
     let names: Vec<_> = parent_names.chain(field_names).collect();

@@ -13,14 +13,16 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 
 use super::compare::{Difference, compare};
+use super::trace::{Mode, trace};
 use super::*;
-
-mod random;
 
 /// Declares types that the tests only trace and never construct.
 macro_rules! types {
     ($($type:item)*) => { $(#[derive(Deserialize)] #[allow(dead_code, reason = "never constructed")] $type)* };
 }
+
+mod descriptions;
+mod random;
 
 fn scalar(scalar: Scalar) -> Shape {
     Shape::Scalar(scalar)
@@ -40,6 +42,21 @@ fn list(shape: Shape) -> Shape {
 
 fn optional(shape: Shape) -> Shape {
     Shape::Optional(Box::new(shape))
+}
+
+/// A string type that rejects every sample.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Picky;
+
+impl<'de> Deserialize<'de> for Picky {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        String::deserialize(deserializer)?;
+        Err(serde::de::Error::custom("never"))
+    }
+}
+
+types! {
+    struct Guarded { picky: Picky, behind: u8 }
 }
 
 mod seen {
@@ -103,7 +120,9 @@ mod seen {
         struct Tree { value: u8, children: Vec<Tree>, next: Option<Box<Tree>>, last: char }
         enum Sum { Of(Box<Sum>, Box<Sum>), Number(i64) }
         struct Pair<T> { first: T, second: T }
-        struct Skips { a: u8, #[serde(skip)] b: u32, #[serde(default)] c: u16, #[serde(alias = "e")] d: u8 }
+        struct Skips { a: u8, #[serde(skip)] b: u32, #[serde(default)] c: u16, #[serde(alias = "b", alias = "e")] d: u8 }
+        enum Open { #[serde(alias = "First")] A, #[serde(other)] Other }
+        enum Empty {}
         struct Strict { id: NonZeroU64, even: Even, at: Address, rest: bool }
         struct Never { before: u8, json: serde_json::Value, behind: u8 }
         struct Maybe { json: Option<serde_json::Value>, behind: u8 }
@@ -142,15 +161,15 @@ mod seen {
     }
 
     #[test]
-    fn recursion_is_unknown_and_later_fields_are_traced() {
+    fn recursion_is_sealed_and_later_fields_are_traced() {
         let tree = fields([
             ("value", scalar(Scalar::U8)),
-            ("children", list(Shape::Unknown)),
-            ("next", optional(Shape::Unknown)),
+            ("children", list(Shape::Sealed(1))),
+            ("next", optional(Shape::Sealed(1))),
             ("last", scalar(Scalar::Char)),
         ]);
         assert_eq!(Shape::of::<Tree>(), tree);
-        let sum = fields([("", Shape::Unknown), ("", Shape::Unknown)]);
+        let sum = fields([("", Shape::Sealed(1)), ("", Shape::Sealed(1))]);
         assert_eq!(Shape::of::<Sum>(), variants([("Of", sum), ("Number", scalar(Scalar::I64))]));
         let pair = |of: &dyn Fn() -> Shape| fields([("first", of()), ("second", of())]);
         assert_eq!(Shape::of::<Pair<Pair<u8>>>(), pair(&|| pair(&|| scalar(Scalar::U8))));
@@ -168,16 +187,50 @@ mod seen {
     }
 
     #[test]
-    fn shape_that_cannot_be_seen_is_unknown() {
-        // Serde's list of field names includes aliases.
-        let numbers = [Scalar::U8, Scalar::U16, Scalar::U8].map(|number| ("", scalar(number)));
-        assert_eq!(Shape::of::<Skips>(), fields(numbers));
+    fn aliases_follow_the_name_of_their_field() {
+        let [narrow, wide] = [Scalar::U8, Scalar::U16].map(scalar);
+        assert_eq!(
+            Shape::of::<Skips>(),
+            fields([("a", narrow.clone()), ("c", wide), ("d\x1fb\x1fe", narrow)])
+        );
+        assert_eq!(Shape::of::<Open>(), variants([("A\x1fFirst", fields([])), ("Other", fields([]))]));
+    }
+
+    #[test]
+    fn only_a_tuple_hides_what_follows_a_value_that_rejects_all_samples() {
+        let [text, number] = [Scalar::Text, Scalar::U8].map(scalar);
+        assert_eq!(
+            Shape::of::<(Picky, u8, u8)>(),
+            fields([("", text.clone()), ("", Shape::HIDDEN), ("", Shape::HIDDEN)])
+        );
+        assert_eq!(Shape::of::<(Vec<Picky>, u8)>(), fields([("", list(text.clone())), ("", number.clone())]));
+        assert_eq!(
+            Shape::of::<BTreeMap<Picky, u8>>(),
+            list(fields([("", text.clone()), ("", number.clone())]))
+        );
+        assert_eq!(Shape::of::<Guarded>(), fields([("picky", text), ("behind", number)]));
+    }
+
+    /// 0.1.7 refuses a schema that shows more than these.
+    #[test]
+    fn baseline_trace_ends_where_that_of_0_1_7_ends() {
+        let [text, number] = [Scalar::Text, Scalar::U8].map(scalar);
+        assert_eq!(trace::<Guarded>(Mode::Baseline), fields([("", text)]));
+        assert_eq!(trace::<(Option<Empty>, u8)>(Mode::Baseline), fields([("", optional(variants([])))]));
+        assert_eq!(
+            trace::<Skips>(Mode::Baseline),
+            fields([("", number.clone()), ("", scalar(Scalar::U16)), ("", number)])
+        );
+    }
+
+    #[test]
+    fn shape_that_cannot_be_seen_is_unknown_or_hidden() {
         let Shape::Fields(never) = Shape::of::<Never>() else { panic!("expected fields") };
         assert_eq!((&never[0].1, &never[1].1), (&scalar(Scalar::U8), &Shape::Unknown));
         let behind = || ("behind", scalar(Scalar::U8));
         assert_eq!(Shape::of::<Maybe>(), fields([("json", optional(Shape::Unknown)), behind()]));
         let Shape::Fields(varies) = Shape::of::<Varies>() else { panic!("expected fields") };
-        let it = fields([("", scalar(Scalar::U8)), ("", Shape::Unknown)]);
+        let it = fields([("", scalar(Scalar::U8)), ("", scalar(Scalar::U64))]);
         assert_eq!((&varies[0].1, &varies[1]), (&it, &("behind".into(), scalar(Scalar::U8))));
     }
 }
@@ -203,6 +256,15 @@ mod compared {
         (refused, harmless)
     }
 
+    macro_rules! renamed {
+        ($difference:literal) => {
+            concat!(
+                $difference,
+                "; if only its name has changed, keep the earlier name with `#[serde(rename)]`"
+            )
+        };
+    }
+
     /// Checks rows of `writer type => reader type: expected outcome`.
     macro_rules! verdicts {
         ($($written:ty => $read:ty: $verdict:expr;)*) => {
@@ -225,6 +287,10 @@ mod compared {
         struct Swapped { to: u64, from: u64, amount: u32 }
         struct Wide { from: u64, to: u64, amount: u64 }
         struct Renamed { from: u64, to: u64, sum: u32 }
+        struct Aliased { from: u64, to: u64, #[serde(alias = "amount")] sum: u32 }
+        enum Sum { Of(Box<Sum>, Box<Sum>), Number(u8) }
+        enum SumLonger { Of(Box<SumLonger>, Box<SumLonger>), Number(u8, u8) }
+        enum Flat { Of(u8, u8), Number(u8) }
         struct Wrapped { from: Id, to: Account, amount: u32 }
         struct Id(u64);
         struct Account { number: u64 }
@@ -264,21 +330,31 @@ mod compared {
             Wide => Pay: Warned("`amount` is written as u64 and read as u32");
             Pay => Short: Refused("`amount` is written as u32 and read as u8");
             Pay => Signed: Refused("`amount` is written as u32 and read as i32");
-            Pay => Renamed: Warned("`amount` is read as `sum`");
+            Pay => Renamed: Refused(renamed!("`amount` is read as `sum`"));
+            Pay => Aliased: Same;
+            Aliased => Pay: Same;
+            Aliased => Swapped: Refused("`from` is written as number 1 and read as number 2");
+            Ends => (Sdne,): Refused(renamed!("`from` is read as `0.to`"));
+            Ends => (Ends,): Same;
             Pay => Wrapped: Same;
             Pay => Tuple: Same;
             // A field at the end.
             Pay => Longer: Refused("`note` is read, and not written");
             Longer => Pay: Refused("`note` is written, and not read");
-            // Grouping fields in a struct does not change the encoding.
-            Pay => Grouped: Warned("`from` is read as `ends`; `to` is read as `ends`");
+            Pay => Grouped: Refused(renamed!("`from` is read as `ends`"));
             // Enums.
             Get => GetMore: Warned("`Some` is read, and not written");
             GetMore => Get: Warned("`Some` is written, and not read");
             Get => GetBetween: Refused("`All` is written as number 2 and read as number 3");
             Get => GetLonger: Warned("`Key.1` is read, and not written");
             Get => GetOther: Refused("`Key` is written as u64 and read as text");
-            Get => GetRenamed: Warned("`Key` is read as `Id`");
+            Get => GetRenamed: Refused(renamed!("`Key` is read as `Id`"));
+            // The last variant of a recursive type is not always at the end.
+            Sum => SumLonger: Refused("`Number.1` is read, and not written");
+            Option<Sum> => Option<Flat>: Refused(
+                "`Of.0` has changed in a way that cannot be checked, because it is recursive, validated or too deep in a \
+                 large type"
+            );
             // The same variants, followed by another value that would be read as the missing field.
             (Get, u64) => (GetLonger, u64): Refused("`0.Key.1` is read, and not written");
             // Nested types.
@@ -338,21 +414,8 @@ mod bytes {
             assert!(Schema::read(&bytes[..len]).is_err());
         }
         assert_eq!(Schema::read(&[&bytes[..], &[0]].concat()), Err(WireError::Trailing));
-        assert_eq!(Schema::read(&vec![0; MAX_SCHEMA + 1]), Err(WireError::TooLong));
         let deep = [&[0][..], &[LIST; 1000], &[0, 0]].concat();
         assert_eq!(Schema::read(&deep), Err(WireError::Malformed));
-    }
-
-    #[test]
-    fn schema_that_is_too_long_loses_its_deepest_parts() {
-        let wide = |inner: Shape| Shape::Fields(vec![("field".into(), inner); 100]);
-        let large = wide(wide(scalar(Scalar::U8)));
-        let bytes = Schema { message: large, ..schema() }.to_bytes();
-        assert!(bytes.len() < MAX_SCHEMA);
-        assert_eq!(Schema::read(&bytes).unwrap().message, wide(Shape::Unknown));
-        let endless = Shape::Fields(vec![("field".into(), scalar(Scalar::U8)); 100_000]);
-        let bytes = Schema { message: endless, ..schema() }.to_bytes();
-        assert_eq!(Schema::read(&bytes).unwrap().message, Shape::Unknown);
     }
 
     #[test]

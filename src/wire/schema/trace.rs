@@ -1,45 +1,41 @@
 //! Traces the shape of a type without a value of that type.
 //!
-//! A [`Tracer`] is a deserializer. It records each call from the type's `Deserialize`, and responds with a
+//! The tracer is a deserializer. It records each call from the type's `Deserialize`, and responds with a
 //! sample value. Each pass covers one variant of each enum, and passes repeat until all variants are covered.
 //! If the type rejects a sample, such as 0 for a non-zero integer, the next pass tries another sample.
 //!
 //! The record is a tree with one node for each position in the type. The submodule `deserializer` extends the
-//! tree during a pass. This file chooses the samples and branches between passes, and converts the tree to a
-//! [`Shape`].
+//! tree during a pass. This file chooses the samples and branches between passes, and the submodule `shapes` converts
+//! the tree to a [`Shape`].
 //!
-//! If no pass reaches a part of the type, that part is [unknown](Shape::Unknown). This applies to the inside
-//! of a recursive type. It also applies to everything after a value for which the type rejects all samples.
-//!
-//! An [`OPAQUE`] struct cannot be constructed, so a pass stops there. Later passes continue with the next
-//! field of each enclosing struct. To skip the earlier fields, they present the struct as a map. Tracing
-//! cannot resume inside a tuple.
+//! If the type rejects all samples for a field, later passes continue with the next field of each enclosing struct.
+//! To skip the earlier fields, they present the struct as a map. serde has no way to skip an element of a tuple, so
+//! the elements after such an element stay [hidden](Shape::HIDDEN).
 
 use std::cell::{Cell, RefCell};
-use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use serde::de::DeserializeOwned;
 
-use self::deserializer::{Nesting, Pass};
-use super::{Label, Scalar, Shape};
+use self::deserializer::{Nesting, Pass, Rejected, TracingDeserializer};
+use super::{Scalar, Shape};
 
+mod baseline;
 mod deserializer;
+mod shapes;
 
-/// The serde struct name that marks a struct as opaque. An opaque struct wraps a value that uses another
-/// encoding. The tracer records the struct's fields. It does not expect the struct's `Deserialize`
-/// implementation to accept the sample values.
+/// The serde name of the struct that wraps a JSON text. Its visitor must accept the text's content as a newtype.
 pub const OPAQUE: &str = "$memberlist::Opaque";
 
-/// Maximum number of deserializer calls while tracing one type.
-const MAX_CALLS: u32 = 100_000;
+/// Maximum number of deserializer calls while tracing one type. That many take about 0.1 s.
+const MAX_CALLS: u32 = 4_000_000;
 
-/// Maximum number of consecutive tracing passes in which the traced type may reject a sample value. Tracing
-/// stops when this limit is reached.
-const MAX_REJECTED_PASSES: u32 = 200;
+/// Maximum number of combinations of samples for a struct or tuple that validates its fields as a whole.
+const MAX_COMBINATIONS: u32 = 200;
 
 /// Sample strings that the schema tracer offers to types that deserialize from a string, such as addresses,
 /// dates and names.
-const SAMPLE_TEXTS: [&str; 10] = [
+const SAMPLE_TEXTS: [&str; 22] = [
     "",
     "a",
     "0",
@@ -50,17 +46,35 @@ const SAMPLE_TEXTS: [&str; 10] = [
     "2000-01-01T00:00:00Z",
     "2000-01-01",
     "http://a/",
+    "ann@example.com",
+    "example.com",
+    "2000-01-01T00:00:00",
+    "2000-01-01T00:00:00+00:00[UTC]",
+    "00:00:00",
+    "PT1S",
+    "1s",
+    "1.0.0",
+    "127.0.0.0/8",
+    "+12025550100",
+    "USD",
+    "abcdefgh12345678",
 ];
 
 /// Lengths of the sample byte strings. The tracer tries several lengths, because some types require a fixed
 /// number of bytes.
 const SAMPLE_LENGTHS: [usize; 9] = [0, 16, 32, 4, 8, 12, 20, 24, 64];
 
-/// Sample values for all integer types.
-const SAMPLE_NUMBERS: [u8; 5] = [0, 1, 2, 10, 100];
+/// Sample values for all integer types. 1 comes first, because it is valid in every part of a date.
+const SAMPLE_NUMBERS: [u8; 5] = [1, 0, 2, 10, 100];
 
-/// The value of [`Position::resume_at`] for a struct whose fields have all been traced.
-const NO_MORE_FIELDS: usize = usize::MAX;
+/// How much of a type the tracer discovers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// Exactly as much as 0.1.7.
+    Baseline,
+    /// As much as possible.
+    Complete,
+}
 
 /// The tracer's record of one position (such as a field) in the type being traced. It stores the deserializer
 /// method that the type called at that position. It also stores the next sample value to supply.
@@ -70,13 +84,21 @@ struct Position {
     last_pass: u32,
     /// Whether different tracing passes made different deserializer calls at this position.
     has_varied: bool,
-    /// Whether tracing stopped at an opaque value inside this field. The flag reflects the last pass that
-    /// read the field.
+    /// For a field, whether the last pass that read it has failed inside it.
+    has_failed: bool,
+    /// Whether that failure was at an opaque struct. Only [`Mode::Baseline`] stops there.
     holds_opaque: bool,
     /// For a struct, the index of the field at which later tracing passes resume. The fields before it have
-    /// already been traced. They are skipped because one of them holds an opaque value, which would end the
-    /// pass early.
+    /// already been traced. They are skipped because one of them would end the pass early.
     resume_at: usize,
+    /// For a struct or tuple, the number of fields that need no further pass.
+    explored: usize,
+    /// For a struct or tuple, the number of combinations of samples that it has rejected as a whole.
+    combinations: u32,
+    /// For a struct with aliases, the number of fields whose names have been probed.
+    probed: usize,
+    /// Whether the next pass probes the names of the last of these fields.
+    is_probing: bool,
     recorded: Recorded,
 }
 
@@ -88,17 +110,30 @@ enum Recorded {
     Unvisited,
     /// A scalar type, with the index of the sample value to try next.
     Scalar { scalar: Scalar, sample: usize },
-    /// The fields that passes have reached, with all names that serde reported. A tuple has no names.
-    Fields { names: &'static [&'static str], fields: Vec<Position> },
+    /// The fields that passes have reached, of at most `max_count`. A tuple has no names.
+    Fields { names: Names, max_count: usize, fields: Vec<Position> },
     /// An option, list or enum.
     Choice(Choice),
     /// A recursive occurrence of a type, meaning a value that is nested in another value of the same type.
-    Recursion(Box<Position>),
+    /// `distance` is the number of types from this one to that other one.
+    Recursion { distance: u32, inner: Box<Position> },
+    /// An [`OPAQUE`] struct with these field names, and the type that its text encodes.
+    Json { names: &'static [&'static str], inner: Box<Position> },
+}
+
+/// The names of a struct's fields or of an enum's variants.
+#[derive(Default)]
+struct Names {
+    /// The list that serde reports, in which aliases look like further fields or variants.
+    all: &'static [&'static str],
+    /// The names of each field or variant. Empty until a derived `Deserialize` has revealed them.
+    groups: Vec<Vec<&'static str>>,
 }
 
 /// A value that has several alternatives, of which each pass can take only one.
 struct Choice {
     kind: ChoiceKind,
+    names: Names,
     /// For an enum, one branch for each variant. For an option or list, [`FILLED_BRANCH`] and
     /// [`EMPTY_BRANCH`].
     branches: Vec<Branch>,
@@ -120,7 +155,6 @@ const EMPTY_BRANCH: usize = 1;
 
 /// One alternative of an option, list or enum, such as an enum variant.
 struct Branch {
-    name: &'static str,
     /// Whether this branch is part of the traced shape. A variant is, once the type has accepted its index.
     exists: bool,
     state: BranchState,
@@ -133,127 +167,104 @@ enum BranchState {
     /// The branch would reveal nothing new about the traced type. The tracer takes this branch only if the
     /// type rejects all other branches.
     Fallback,
-    /// The type accepted a pass that took this branch.
+    /// The type accepted a pass that took this branch. Only [`Mode::Baseline`] records that.
     Accepted,
     /// The type rejected all samples in this branch.
     Rejected,
 }
 
-/// Traces the shape of one type.
-pub struct Tracer {
+/// Calls the `Deserialize` of the traced type.
+type Read = fn(TracingDeserializer<'_>) -> Result<(), Rejected>;
+
+/// Traces the shape of `T`.
+pub fn trace<T: DeserializeOwned>(mode: Mode) -> Shape {
+    Tracer::trace(mode, |deserializer| T::deserialize(deserializer).map(drop))
+}
+
+impl Shape {
+    /// Traces the complete shape of `T`.
+    pub fn of<T: DeserializeOwned>() -> Self {
+        trace::<T>(Mode::Complete)
+    }
+}
+
+struct Tracer {
+    mode: Mode,
+    read: Read,
     root: Position,
     /// The number of the current pass, starting at 1.
     pass: u32,
-    /// The number of consecutive passes in which the type rejected a sample.
-    rejected_passes: u32,
     calls_left: Cell<u32>,
 }
 
-impl Default for Tracer {
-    fn default() -> Self {
-        Self { root: Position::default(), pass: 0, rejected_passes: 0, calls_left: Cell::new(MAX_CALLS) }
-    }
-}
-
-impl fmt::Debug for Tracer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Tracer").field("pass", &self.pass).finish_non_exhaustive()
-    }
-}
-
 impl Tracer {
-    /// Runs one tracing pass, and returns whether another pass is needed. `T` must be the same in every call.
-    /// If the type's `Deserialize` panics, do not run further passes.
-    pub fn pass<T: DeserializeOwned>(&mut self) -> bool {
+    fn trace(mode: Mode, read: Read) -> Shape {
+        let mut tracer =
+            Self { mode, read, root: Position::default(), pass: 0, calls_left: Cell::new(MAX_CALLS) };
+        if mode == Mode::Baseline {
+            tracer.calls_left.set(baseline::MAX_CALLS);
+            baseline::run_passes(&mut tracer);
+        } else {
+            // A panic counts as a rejected sample.
+            tracer.run_pass();
+            while tracer.calls_left.get() > 0 && tracer.root.explore(tracer.pass) {
+                tracer.run_pass();
+            }
+        }
+        tracer.root.shape(mode)
+    }
+
+    /// Returns whether the type has accepted all samples of the pass, or `None` if its `Deserialize` has panicked.
+    fn run_pass(&mut self) -> Option<bool> {
         self.pass += 1;
         let enclosing_types = RefCell::new(Vec::new());
         let pass = Pass {
+            mode: self.mode,
             number: self.pass,
             calls_left: &self.calls_left,
             enclosing_types: &enclosing_types,
             has_reached_opaque: Cell::new(false),
         };
-        let nesting = Nesting { pass: &pass, depth: 0, is_recursion: false };
-        let result = T::deserialize(nesting.deserializer(&mut self.root));
-        if self.calls_left.get() == 0 {
-            return false;
-        }
+        let nesting = Nesting { pass: &pass, depth: 0, is_recursion: false, is_json: false };
+        let result = catch_unwind(AssertUnwindSafe(|| (self.read)(nesting.deserializer(&mut self.root))));
 
         // A pass that stops at an opaque struct ends with an error, although no sample was rejected.
-        let is_accepted = result.is_ok() || pass.has_reached_opaque.get();
-        if is_accepted {
-            self.rejected_passes = 0;
-            self.root.mark_accepted(self.pass);
-            return self.root.select_untried_branch();
-        }
-
-        self.rejected_passes += 1;
-        if self.rejected_passes >= MAX_REJECTED_PASSES {
-            return false;
-        }
-        self.root.select_next_sample(self.pass)
-    }
-
-    /// Returns the shape traced so far.
-    pub fn shape(&self) -> Shape {
-        self.root.shape()
-    }
-}
-
-impl Shape {
-    /// Traces the shape of `T`. A panic in the type's `Deserialize` propagates to the caller.
-    pub fn of<T: DeserializeOwned>() -> Self {
-        let mut tracer = Tracer::default();
-        while tracer.pass::<T>() {}
-        tracer.shape()
+        Some(result.ok()?.is_ok() || pass.has_reached_opaque.get())
     }
 }
 
 impl Position {
-    /// Records that the type accepted the sample values of tracing pass number `pass`.
-    /// Positions that the pass has not reached are left unchanged.
-    fn mark_accepted(&mut self, pass: u32) {
+    /// Prepares a pass that reveals more of this position than pass number `pass`, which has just ended. Returns
+    /// `false` if nothing is left, and then keeps the samples and branches of that pass.
+    fn explore(&mut self, pass: u32) -> bool {
         if self.last_pass != pass {
-            return;
+            return false;
         }
         match &mut self.recorded {
-            Recorded::Unvisited | Recorded::Scalar { .. } => {}
-            Recorded::Fields { fields, .. } => {
-                for field in fields {
-                    field.mark_accepted(pass);
-                }
-            }
-            Recorded::Choice(choice) => {
-                let branch = &mut choice.branches[choice.selected];
-                branch.state = BranchState::Accepted;
-                branch.content.mark_accepted(pass);
-            }
-            Recorded::Recursion(inner) => inner.mark_accepted(pass),
-        }
-    }
-
-    /// Prepares another tracing pass after the traced type has accepted its samples. Selects an untried
-    /// branch of an option, list or enum, or the fields after an opaque value. Returns `false` if nothing is
-    /// left.
-    fn select_untried_branch(&mut self) -> bool {
-        match &mut self.recorded {
-            Recorded::Unvisited | Recorded::Scalar { .. } | Recorded::Recursion(_) => false,
-            Recorded::Fields { names, fields } => {
-                for (index, field) in fields.iter_mut().enumerate().skip(self.resume_at) {
-                    if field.select_untried_branch() {
+            Recorded::Unvisited | Recorded::Scalar { .. } | Recorded::Recursion { .. } => false,
+            Recorded::Json { inner, .. } => inner.explore(pass),
+            Recorded::Choice(choice) => choice.explore(pass),
+            Recorded::Fields { names, fields, .. } => {
+                while let Some(field) = fields.get_mut(self.explored) {
+                    if field.explore(pass)
+                        || (field.has_failed && field.select_next_sample(pass, Mode::Complete))
+                    {
                         return true;
                     }
-                    // No pass gets beyond this field, so later passes must skip it. That is impossible in a
-                    // tuple, whose `names` are empty.
-                    if field.holds_opaque {
-                        let has_more_fields = index + 1 < names.len();
-                        self.resume_at = if has_more_fields { index + 1 } else { NO_MORE_FIELDS };
-                        return has_more_fields;
+                    self.explored += 1;
+                    // No pass gets beyond this field, so later passes must skip it. Only a struct allows that.
+                    if field.has_failed && self.explored < names.all.len() {
+                        self.resume_at = self.explored;
+                        return true;
                     }
                 }
-                false
+
+                // Each field of a struct with aliases needs a probe. An ordinary pass follows, because probes fail.
+                let was_probing = self.is_probing;
+                self.is_probing = names.all.len() > fields.len() && self.probed < fields.len();
+                self.probed += usize::from(self.is_probing);
+                self.is_probing || was_probing
             }
-            Recorded::Choice(choice) => choice.select_untried_branch(),
         }
     }
 
@@ -262,68 +273,49 @@ impl Position {
     /// such position.
     ///
     /// This works like an odometer: a scalar that has run out of samples starts again with its first sample.
-    fn select_next_sample(&mut self, pass: u32) -> bool {
+    fn select_next_sample(&mut self, pass: u32, mode: Mode) -> bool {
         if self.last_pass != pass {
             return false;
         }
         match &mut self.recorded {
             Recorded::Unvisited => false,
             Recorded::Scalar { scalar, sample } => {
-                let has_next_sample = *sample + 1 < scalar.sample_count();
+                let has_next_sample = *sample + 1 < scalar.sample_count(mode);
                 *sample = if has_next_sample { *sample + 1 } else { 0 };
                 has_next_sample
             }
             Recorded::Fields { fields, .. } => {
-                for field in fields.iter_mut().rev() {
-                    if field.select_next_sample(pass) {
-                        return true;
+                if mode == Mode::Complete {
+                    // The samples of the other fields do not matter to a field that fails.
+                    if let Some(failed) = fields.iter_mut().find(|field| field.has_failed) {
+                        return failed.select_next_sample(pass, mode);
                     }
+                    self.combinations += 1;
                 }
-                false
+                self.combinations < MAX_COMBINATIONS
+                    && fields.iter_mut().rev().any(|field| field.select_next_sample(pass, mode))
             }
-            Recorded::Choice(choice) => choice.select_next_sample(pass),
-            Recorded::Recursion(inner) => inner.select_next_sample(pass),
+            Recorded::Choice(choice) => choice.select_next_sample(pass, mode),
+            Recorded::Recursion { inner, .. } | Recorded::Json { inner, .. } => {
+                inner.select_next_sample(pass, mode)
+            }
         }
     }
-
-    fn shape(&self) -> Shape {
-        if self.has_varied {
-            return Shape::Unknown;
-        }
-        match &self.recorded {
-            Recorded::Unvisited | Recorded::Recursion(_) => Shape::Unknown,
-            Recorded::Scalar { scalar, .. } => Shape::Scalar(*scalar),
-            Recorded::Fields { names, fields } => shape_of_fields(names, fields),
-            Recorded::Choice(choice) => choice.shape(),
-        }
-    }
-}
-
-fn shape_of_fields(names: &[&str], fields: &[Position]) -> Shape {
-    // If serde's list of field names has extra entries, such as aliases, the names cannot be matched to
-    // fields.
-    let has_matching_names = names.len() == fields.len();
-    let named_shapes = fields.iter().enumerate().map(|(index, field)| {
-        let name = if has_matching_names { names[index] } else { "" };
-        (Label::from(name), field.shape())
-    });
-    Shape::Fields(named_shapes.collect())
 }
 
 impl Choice {
     /// Creates a choice with one branch for each of `names`. `is_recursion` is whether the choice lies within
     /// a recursive occurrence of a type.
-    fn new(kind: ChoiceKind, names: &[&'static str], is_recursion: bool) -> Self {
+    fn new(kind: ChoiceKind, names: &'static [&'static str], is_recursion: bool) -> Self {
         let is_enum = kind == ChoiceKind::Variants;
         // The filled branch reveals the whole shape of an option or list. Within a recursion, the shape is
         // not needed, and the empty branch ends the recursion.
         let selected = if is_recursion && !is_enum { EMPTY_BRANCH } else { 0 };
         let needs_all_branches = is_enum && !is_recursion;
 
-        let branches = names.iter().enumerate().map(|(index, name)| {
+        let branches = (0..names.len()).map(|index| {
             let is_needed = needs_all_branches || index == selected;
             Branch {
-                name,
                 // `variant_seed` marks the variants that exist, because an enum with aliases has more names than
                 // variants.
                 exists: !is_enum && index == FILLED_BRANCH,
@@ -331,32 +323,29 @@ impl Choice {
                 content: Position::default(),
             }
         });
-        Self { kind, branches: branches.collect(), selected }
+        Self { kind, names: Names { all: names, groups: Vec::new() }, branches: branches.collect(), selected }
     }
 
-    /// Selects an untried branch, first within the current branch and then beside it. If there is none,
-    /// selects a branch that the traced type has already accepted, and returns `false`.
-    fn select_untried_branch(&mut self) -> bool {
-        let current = &mut self.branches[self.selected];
-        if current.state == BranchState::Accepted && current.content.select_untried_branch() {
+    /// Explores the current branch, and then selects an untried one. Returns `false` if there is none.
+    fn explore(&mut self, pass: u32) -> bool {
+        let Some(current) = self.branches.get_mut(self.selected) else { return false };
+        if current.content.explore(pass) {
             return true;
+        }
+        if current.state == BranchState::Untried {
+            current.state = BranchState::Fallback;
         }
 
-        if let Some(untried) = self.find_branch(BranchState::Untried) {
-            self.selected = untried;
-            return true;
-        }
-        if let Some(accepted) = self.find_branch(BranchState::Accepted) {
-            self.selected = accepted;
-        }
-        false
+        let Some(untried) = self.find_branch(BranchState::Untried) else { return false };
+        self.selected = untried;
+        true
     }
 
     /// Selects the next sample within the current branch. If there is none and the branch has never been
     /// accepted, selects another branch. Returns whether anything new was selected.
-    fn select_next_sample(&mut self, pass: u32) -> bool {
-        let current = &mut self.branches[self.selected];
-        if current.content.select_next_sample(pass) {
+    fn select_next_sample(&mut self, pass: u32, mode: Mode) -> bool {
+        let Some(current) = self.branches.get_mut(self.selected) else { return false };
+        if current.content.select_next_sample(pass, mode) {
             return true;
         }
         // This branch has worked before, so the cause of the rejection must be at another position.
@@ -376,36 +365,14 @@ impl Choice {
     fn find_branch(&self, state: BranchState) -> Option<usize> {
         self.branches.iter().position(|branch| branch.state == state)
     }
-
-    fn shape(&self) -> Shape {
-        match self.kind {
-            ChoiceKind::Optional => Shape::Optional(Box::new(self.element_shape())),
-            ChoiceKind::List => Shape::List(Box::new(self.element_shape())),
-            ChoiceKind::Variants => Shape::Variants(self.variant_shapes()),
-        }
-    }
-
-    fn element_shape(&self) -> Shape {
-        self.branches[FILLED_BRANCH].content.shape()
-    }
-
-    fn variant_shapes(&self) -> Vec<(Label, Shape)> {
-        // If serde's list of names has extra entries, such as aliases, the names cannot be matched to
-        // variants.
-        let has_matching_names = self.branches.iter().all(|branch| branch.exists);
-        let variants = self.branches.iter().filter(|branch| branch.exists).map(|branch| {
-            let name = if has_matching_names { branch.name } else { "" };
-            (Label::from(name), branch.content.shape())
-        });
-        variants.collect()
-    }
 }
 
 impl Scalar {
     /// Returns the number of sample values that the tracer can try for this scalar type.
-    fn sample_count(self) -> usize {
+    fn sample_count(self, mode: Mode) -> usize {
         match self {
             Self::Bool | Self::Char | Self::F32 | Self::F64 => 2,
+            Self::Text if mode == Mode::Baseline => baseline::TEXT_COUNT,
             Self::Text => SAMPLE_TEXTS.len(),
             Self::Bytes => SAMPLE_LENGTHS.len(),
             _ => SAMPLE_NUMBERS.len(),

@@ -9,6 +9,7 @@ use actix_memberlist_raft::{Raft, RaftLeaseStore, StateMachine, Status, Voter};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::entries::Entry;
 use super::load::Stop;
 use super::{Result, TIMEOUT};
 
@@ -21,23 +22,23 @@ const LOG_SIZE: usize = 4096;
 const HEARTBEAT: Duration = Duration::from_secs(1);
 
 #[derive(Default, Serialize, Deserialize)]
-struct Journal(Vec<u64>);
+struct Journal(Vec<Entry>);
 
 impl StateMachine for Journal {
     const NAME: &'static str = "journal";
-    type Command = u64;
+    type Command = Entry;
     /// The new length.
     type Outcome = usize;
     type Query = ();
     type Answer = Vec<u64>;
 
-    fn apply(&mut self, number: u64) -> usize {
-        self.0.push(number);
+    fn apply(&mut self, entry: Entry) -> usize {
+        self.0.push(entry);
         self.0.len()
     }
 
     fn query(&self, (): ()) -> Vec<u64> {
-        self.0.clone()
+        self.0.iter().map(|entry| entry.number).collect()
     }
 }
 
@@ -63,7 +64,7 @@ impl Groups {
     pub async fn append(&self, numbers: Range<u64>) -> Result<usize> {
         let mut length = 0;
         for number in numbers {
-            length = self.journal.write(&number, TIMEOUT).await?;
+            length = self.journal.write(&Entry::new(number), TIMEOUT).await?;
         }
         Ok(length)
     }
@@ -75,7 +76,7 @@ impl Groups {
             let mut next = from;
             let mut unknown = Vec::new();
             while !stop.get() {
-                match journal.write(&next, TIMEOUT).await {
+                match journal.write(&Entry::new(next), TIMEOUT).await {
                     Ok(_) => {}
                     Err(error) if error.is_outcome_unknown() => unknown.push(next),
                     Err(error) => return Err(error.into()),

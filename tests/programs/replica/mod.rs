@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 mod accounts;
+mod entries;
 mod jobs;
 mod journal;
 mod load;
@@ -27,6 +28,7 @@ mod shared_values;
 mod warnings;
 
 use accounts::Accounts;
+use entries::Inbox;
 use jobs::Jobs;
 use journal::Groups;
 use load::Load;
@@ -53,6 +55,9 @@ enum Command {
         replaces: Option<String>,
     },
     ReadShared,
+    /// Sends entries to the only peer.
+    SendEntries,
+    ReadInbox,
     Sessions {
         action: sessions::Action,
     },
@@ -95,6 +100,7 @@ enum Command {
 struct Replica {
     node: Cluster,
     shared: SharedValues,
+    inbox: Inbox,
     sessions: Sessions,
     accounts: Accounts,
     jobs: Jobs,
@@ -111,6 +117,8 @@ impl Replica {
         Ok(match command {
             Command::WriteShared { label, replaces } => json!(self.shared.write(label, replaces)?),
             Command::ReadShared => self.shared.read(),
+            Command::SendEntries => json!(entries::send_all_ways(&self.node).await?),
+            Command::ReadInbox => json!(self.inbox.sorted()),
             Command::Sessions { action } => self.sessions.execute(&self.node, action).await?,
             Command::Deposit { accounts } => json!(self.accounts.deposit(accounts).await?),
             Command::StartDeposits { accounts } => {
@@ -174,7 +182,8 @@ pub async fn main() -> Result<()> {
     let services = Services::start(&node).await?;
     let fenced = groups.as_ref().map(|groups| services.fenced(groups.register.clone()).lease(LEASE));
     let replica = Replica {
-        shared: SharedValues::open(&node).await?,
+        shared: SharedValues::open(&node, option("--raft-dir").as_deref().map(Path::new)).await?,
+        inbox: Inbox::serve(&node)?,
         sessions: Sessions::default(),
         accounts: Accounts::host(&services, fenced.as_ref(), name)?,
         jobs: Jobs::default(),

@@ -23,10 +23,12 @@ use tokio::time::{sleep, timeout};
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "u64")]
+#[peer_message(kind = "runtimes.Increment/1")]
 struct Increment;
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
+#[peer_message(kind = "runtimes.Numbered/1")]
 struct Numbered(u32);
 
 #[derive(Default, Serialize, Deserialize)]

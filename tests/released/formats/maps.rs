@@ -9,6 +9,7 @@ use memberlist_protocol::sync::lww_map::LwwMap;
 use memberlist_protocol::sync::map_file::MapFile;
 use memberlist_protocol::sync::map_file::journal::{self, Replay};
 use memberlist_protocol::wire::schema::Schema;
+use memberlist_protocol::wire::schema::description::Description;
 use memberlist_tests::directory::Directory;
 
 use super::{Files, TIMEOUT, in_real_time, lone_node, lone_node_at};
@@ -23,7 +24,7 @@ pub(super) fn assert_same_form(current: &[u8], released: &[u8]) {
     let form = |bytes| {
         let file = MapFile::read(bytes).unwrap();
         // The name is the path of a type, which comparisons ignore.
-        let Schema { message, result, .. } = Schema::read(&file.types).unwrap();
+        let Schema { message, result, .. } = Description::read(&file.types).unwrap().baseline;
         (file.name, file.label, file.ttl, message, result)
     };
     assert_eq!(form(current), form(released));

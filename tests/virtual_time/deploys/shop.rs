@@ -37,6 +37,7 @@ pub enum Work {
 /// Adds an item, and returns the number of the cart.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "u64")]
+#[peer_message(kind = "shop.Add/1")]
 pub struct Add(u64, Work);
 
 /// Returns the number of the cart and its items.

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use actix_memberlist::Json;
-use actix_memberlist::internal::{decode_value, encode_value, unknown_fields};
+use actix_memberlist::internal::{decode_value, encode_payload, unknown_fields};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
 
@@ -48,7 +48,7 @@ fn panic_with_value<'de, D: Deserializer<'de>>(value: D) -> Result<(), D::Error>
 
 fn encode(value: impl Serialize) -> Vec<u8> {
     let mut encoded = Vec::new();
-    encode_value(&Json(value), &mut |bytes| encoded.extend(bytes)).unwrap();
+    encode_payload(&Json(value), &mut encoded).unwrap();
     encoded
 }
 

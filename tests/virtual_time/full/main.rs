@@ -1,6 +1,7 @@
 //! The tests in virtual time that need more dependencies than plain `cargo test` builds: TLS, web frameworks and
 //! exporters. See `tests/README.md`.
 
+mod changed_types;
 mod fault_injection;
 mod hashicorp_wire;
 mod metrics;

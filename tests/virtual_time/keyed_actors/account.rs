@@ -17,11 +17,13 @@ use super::storage::Storage;
 /// Increments the balance and returns it, or returns `None` if the fence rejects the write.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Option<u64>")]
+#[peer_message(kind = "account.Deposit/1")]
 pub struct Deposit(pub u64);
 
 /// Returns the balance. This loads the account but writes nothing.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "u64")]
+#[peer_message(kind = "account.Balance/1")]
 pub struct Balance;
 
 /// The handoff state: the actor's index among the actors of its key.

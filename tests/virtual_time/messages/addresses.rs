@@ -34,6 +34,7 @@ fn from_text<M>(text: &str) -> Address<M> {
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Address<Item>")]
+#[peer_message(kind = "addresses.Echo/1")]
 struct Echo(Address<Item>);
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]

@@ -35,6 +35,7 @@ fn received_after_join(config: Config, send: impl AsyncFnOnce(&Cluster)) -> (Vec
 fn held_broadcasts_reach_each_member_once_whichever_side_joins() {
     #[derive(actix::Message, PeerMessage, Serialize, Deserialize)]
     #[rtype(result = "()")]
+    #[peer_message(kind = "broadcasts_before_join.Note/1")]
     struct Note(Vec<u8>);
 
     for (joiner, target) in [(3, 0), (0, 3)] {

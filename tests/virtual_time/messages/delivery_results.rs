@@ -19,10 +19,12 @@ use tokio::time::{sleep, timeout};
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
+#[peer_message(kind = "delivery_results.Note/1")]
 struct Note(u64, Bytes);
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "u64")]
+#[peer_message(kind = "delivery_results.Store/1")]
 struct Store(u64);
 
 /// Records the messages that it handles.

@@ -22,6 +22,7 @@ struct Double(u32);
 
 #[derive(Debug, Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
+#[peer_message(kind = "functions_and_channels.Note/1")]
 struct Note(u32);
 
 #[test]

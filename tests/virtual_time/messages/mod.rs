@@ -55,6 +55,8 @@ mod listener;
 #[cfg(feature = "full")]
 mod message_types;
 #[cfg(feature = "full")]
+mod misread_values;
+#[cfg(feature = "full")]
 mod mixed_sizes;
 #[cfg(feature = "full")]
 mod numbered_handlers;

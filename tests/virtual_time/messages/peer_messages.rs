@@ -20,6 +20,7 @@ const TIMEOUT: Duration = secs(10);
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
+#[peer_message(kind = "peer_messages.Note/1")]
 struct Note(u64, Bytes);
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]

@@ -14,7 +14,7 @@ macro_rules! with_delete {
         mod $module {
             #[derive(actix::Message, actix_memberlist::PeerMessage, serde::Serialize, serde::Deserialize)]
             #[rtype(result = "()")]
-            #[peer_message(json)]
+            #[peer_message(json, kind = "delete/1")]
             pub struct Delete(pub u32);
         }
     )*};
@@ -57,6 +57,39 @@ impl Handler<users::Delete> for Worker {
     type Result = ();
 
     fn handle(&mut self, _: users::Delete, _: &mut Context<Self>) {}
+}
+
+/// Declares what `#[derive(PeerMessage)]` does for two types with one name, in a package's library and in its binary.
+macro_rules! twins {
+    ($($name:ident in $target:literal)*) => {$(
+        #[derive(Message, Serialize, Deserialize)]
+        #[rtype(result = "()")]
+        struct $name;
+
+        impl PeerMessage for $name {
+            const KIND: &'static str = "app.Twin/1";
+            const DERIVED_IN: Option<&'static str> = Some($target);
+        }
+    )*};
+}
+
+twins!(LibraryTwin in "app/" BinaryTwin in "app/app");
+
+#[test]
+fn type_with_the_derived_kind_of_a_type_in_another_crate_is_neither_sent_nor_served() {
+    with_workers(async |world, log| {
+        world.nodes[0].serve(handler_fn(async |LibraryTwin| ())).unwrap().detach();
+        assert_eq!(world.peer(1, 0).ask(&LibraryTwin, TIMEOUT).await, Ok(()));
+
+        for _ in 0..2 {
+            let error = world.peer(1, 0).ask(&BinaryTwin, TIMEOUT).await.unwrap_err().to_string();
+            assert!(error.contains("BinaryTwin and ") && error.contains("the same derived KIND"), "{error}");
+        }
+        world.nodes[2].serve(handler_fn(async |BinaryTwin| ())).unwrap().detach();
+        let unserved = world.peer(1, 2).ask(&LibraryTwin, TIMEOUT).await;
+        assert_eq!(unserved, Err(AskError::NotSent(NotSent::Never(Cause::NoHandler))));
+        assert_eq!(log.with("handler not registered").len(), 1);
+    });
 }
 
 /// Without a type check, a handler of [`Item`] would read this as another number.

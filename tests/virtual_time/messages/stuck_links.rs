@@ -14,6 +14,7 @@ use tokio::time::{sleep, timeout};
 /// A request with padding, whose handler takes the given time.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
+#[peer_message(kind = "stuck_links.Work/1")]
 struct Work(Duration, Bytes);
 
 fn work(duration: Duration, len: usize) -> Work {

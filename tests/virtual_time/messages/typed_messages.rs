@@ -517,10 +517,10 @@ fn message_types_are_read_back_with_their_first_message_only() {
     with_cluster(11, Config::lan(), 2, async |world| {
         let send = || world.nodes[0].peers()[0].send(&Counted(1)).expect("the queue has capacity");
         drop(send());
-        // The type is deserialized once to derive its schema, and once to check that it round-trips.
-        assert_eq!(READ.load(Relaxed), 2);
+        // The type is deserialized once for each of its two schemas, and once to check that it round-trips.
+        assert_eq!(READ.load(Relaxed), 3);
         (1..1000).for_each(|_| drop(send()));
         sleep(TIMEOUT).await;
-        assert_eq!(READ.load(Relaxed), 2);
+        assert_eq!(READ.load(Relaxed), 3);
     });
 }

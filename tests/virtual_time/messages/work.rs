@@ -15,6 +15,7 @@ pub const FOREVER: Duration = secs(1_000_000);
 
 #[derive(Default, Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Bytes")]
+#[peer_message(kind = "work.Work/1")]
 pub struct Work {
     pub duration: Duration,
     pub response_size: usize,

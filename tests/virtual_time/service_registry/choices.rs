@@ -19,6 +19,7 @@ struct WhichWorker;
 
 #[derive(actix::Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
+#[peer_message(kind = "choices.Unhandled/1")]
 struct Unhandled;
 
 fn with_replicas(test: impl AsyncFnOnce(&TestCluster)) {

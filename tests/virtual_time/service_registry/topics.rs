@@ -203,6 +203,7 @@ impl Handler<Sleep> for Recorder<TopicEvent<Price>> {
 /// A message of any length.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
+#[peer_message(kind = "topics.Blob/1")]
 struct Blob(u32, Bytes);
 
 impl Numeric for Blob {

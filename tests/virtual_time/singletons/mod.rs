@@ -18,6 +18,7 @@ const NAME: &str = "relay";
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
+#[peer_message(kind = "singletons.Post/1")]
 struct Post(u32);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,6 +10,7 @@ use tokio::time::sleep;
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
+#[peer_message(kind = "registry.Note/1")]
 struct Note;
 
 #[test]

@@ -28,6 +28,7 @@ const HEADER_BYTES: usize = 32;
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Bytes")]
+#[peer_message(kind = "handlers.Job/1")]
 pub struct Job {
     pub number: usize,
     pub payload: Bytes,

@@ -10,12 +10,14 @@ use crate::maps::local_map::LocalMap;
 use crate::metrics::DropReason;
 use crate::public_types::{SendError, readable};
 use crate::runtime::{LogLine, Subject, log};
-use crate::supervisor::catch;
 
 /// The number of times that a map key is decoded and re-encoded. These round trips test whether the key's
 /// encoding is deterministic. Each `HashMap` iterates in a different order, so a few round trips are very
 /// likely to detect a `HashMap` inside a key.
 const ROUND_TRIPS: usize = 4;
+
+/// This capacity saves several reallocations for a typical key or value.
+const INITIAL_CAPACITY: usize = 256;
 
 /// A type that can be a key or a value of a [`SharedMap`](crate::SharedMap). It is implemented for every
 /// serde type, and has the same encoding limits as a [`PeerMessage`](trait@crate::PeerMessage).
@@ -26,30 +28,16 @@ pub trait Shareable: Serialize + DeserializeOwned + 'static {}
 impl<T: Serialize + DeserializeOwned + 'static> Shareable for T {}
 
 pub(super) fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, SendError> {
-    // This capacity saves several reallocations for a typical key or value.
-    let mut bytes = Vec::with_capacity(256);
+    let mut bytes = Vec::with_capacity(INITIAL_CAPACITY);
     native::encode_payload(&value, &mut bytes).map_err(SendError::Encode)?;
     Ok(bytes)
 }
 
-/// Encodes a value, and checks that the result can be decoded. Every value of a recursive type is checked,
-/// because any of them could be nested too deeply. For other types, only a sample of the values is checked.
-pub(super) fn encode_readable<T: Shareable>(value: &T, is_recursive: bool) -> Result<Vec<u8>, SendError> {
-    let bytes = encode(value)?;
-
-    // Check `(T,)` rather than `T`, because `T` may also be a message type. The send path registers a message
-    // type for links on its first check, so that check must not happen here.
-    readable::check::<(T,)>(&bytes).map_err(SendError::Encode)?;
-    if is_recursive && is_nested_too_deeply::<T>(&bytes) {
-        let why = format!("the value is nested more than 128 levels deep ({})", std::any::type_name::<T>());
-        return Err(SendError::Encode(why));
-    }
+/// Encodes a key or value for an insertion, and checks that it would be read back as it is.
+pub(super) fn encode_readable<T: Shareable>(value: &T) -> Result<Vec<u8>, SendError> {
+    let mut bytes = Vec::with_capacity(INITIAL_CAPACITY);
+    readable::write_stored(value, &mut bytes).map_err(SendError::Encode)?;
     Ok(bytes)
-}
-
-fn is_nested_too_deeply<T: Shareable>(bytes: &[u8]) -> bool {
-    let diagnosis = catch(|| native::diagnose::<T>(bytes));
-    matches!(diagnosis, Ok(Err(why)) if why.contains("nested too deep"))
 }
 
 /// Decodes a key or a value. A failure is counted and logged.
@@ -72,33 +60,13 @@ pub(super) fn decode<T: DeserializeOwned>(local_map: &LocalMap, bytes: &[u8]) ->
     None
 }
 
-/// Returns whether a type may be recursive. Schema inference cannot follow recursive types. So if a type's
-/// `Shape` has an unknown part, the type is assumed to be recursive.
-pub(super) fn may_be_recursive(shape: &Shape) -> bool {
-    has_part(shape, &|part| *part == Shape::Unknown)
-}
-
 /// Returns whether a type may contain a collection with no defined iteration order, such as a `HashSet`.
 /// Lists of bytes are assumed to be ordered, because they are so common.
 pub(super) fn may_be_unordered(shape: &Shape) -> bool {
-    has_part(shape, &|part| match part {
+    shape.has_part(&|part| match part {
         Shape::List(element) => **element != Shape::Scalar(Scalar::U8),
-        part => *part == Shape::Unknown,
+        part => matches!(part, Shape::Unknown | Shape::Sealed(_)),
     })
-}
-
-/// Returns whether `shape`, or any shape that is nested in it, satisfies `is_wanted`.
-fn has_part(shape: &Shape, is_wanted: &impl Fn(&Shape) -> bool) -> bool {
-    if is_wanted(shape) {
-        return true;
-    }
-    match shape {
-        Shape::Unknown | Shape::Scalar(_) => false,
-        Shape::Optional(inner) | Shape::List(inner) => has_part(inner, is_wanted),
-        Shape::Fields(parts) | Shape::Variants(parts) => {
-            parts.iter().any(|(_, part)| has_part(part, is_wanted))
-        }
-    }
 }
 
 /// Returns whether the type name of `K` contains `HashMap` or `HashSet`. This detects such a collection in

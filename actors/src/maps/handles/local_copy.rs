@@ -196,11 +196,9 @@ fn encode_change<K: Shareable, V: Shareable>(
     key: &K,
     value: Option<&V>,
 ) -> Result<(Vec<u8>, Option<Vec<u8>>), ShareError> {
-    // The schema of the types is not available here, so every key and value gets the check for recursive types.
-    let may_be_recursive = true;
-    let key = encode_readable(key, may_be_recursive)?;
+    let key = encode_readable(key)?;
     let value = match value {
-        Some(value) => Some(encode_readable(value, may_be_recursive)?),
+        Some(value) => Some(encode_readable(value)?),
         None => None,
     };
     Ok((key, value))

@@ -59,29 +59,16 @@ use crate::public_types::ShareError;
 /// - The memory limits of the new replicas are too low for the value.
 pub struct SharedMap<K, V> {
     pub(crate) local_map: Arc<LocalMap>,
-    checks: Checks,
-    types: PhantomData<fn() -> (K, V)>,
-}
-
-/// Records which extra checks each insertion must perform, based on the map's key and value types.
-#[derive(Clone, Copy)]
-struct Checks {
-    is_key_recursive: bool,
-    is_value_recursive: bool,
+    /// Whether insertions must check that equal keys have the same encoding.
     may_key_be_unordered: bool,
+    types: PhantomData<fn() -> (K, V)>,
 }
 
 impl<K, V> SharedMap<K, V> {
     pub(crate) fn new(local_map: Arc<LocalMap>) -> Self {
         // A map's schema describes the keys as its message, and the values as its result.
-        let key_shape = &local_map.types.message;
-        let value_shape = &local_map.types.result;
-        let checks = Checks {
-            is_key_recursive: encoding::may_be_recursive(key_shape),
-            is_value_recursive: encoding::may_be_recursive(value_shape),
-            may_key_be_unordered: encoding::may_be_unordered(key_shape),
-        };
-        Self { local_map, checks, types: PhantomData }
+        let may_key_be_unordered = encoding::may_be_unordered(&local_map.types.schema().message);
+        Self { local_map, may_key_be_unordered, types: PhantomData }
     }
 
     pub(crate) fn local_map(&self) -> &Arc<LocalMap> {
@@ -145,9 +132,9 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     }
 
     fn encode_entry(&self, key: &K, value: &V) -> Result<(Vec<u8>, Vec<u8>), ShareError> {
-        let key = encode_readable(key, self.checks.is_key_recursive)?;
-        let value = encode_readable(value, self.checks.is_value_recursive)?;
-        if self.checks.may_key_be_unordered && self.local_map.should_check_key() {
+        let key = encode_readable(key)?;
+        let value = encode_readable(value)?;
+        if self.may_key_be_unordered && self.local_map.should_check_key() {
             encoding::warn_if_unordered::<K>(&self.local_map, &key);
         }
         Ok((key, value))
@@ -209,6 +196,6 @@ replication_methods!(SharedMap<K, V>);
 
 impl<K, V> Clone for SharedMap<K, V> {
     fn clone(&self) -> Self {
-        Self { local_map: self.local_map.clone(), checks: self.checks, types: PhantomData }
+        Self { local_map: self.local_map.clone(), ..*self }
     }
 }

@@ -13,8 +13,9 @@ use std::time::{Duration, SystemTime};
 use memberlist_protocol::internal::{ignore_poison, lock};
 use memberlist_protocol::membership::{Name, NodeId};
 use memberlist_protocol::sync::lww_map::{Key, LwwMap};
-use memberlist_protocol::wire::schema::compare::compare;
-use memberlist_protocol::wire::schema::{Schema, Shape};
+use memberlist_protocol::wire::schema::Schema;
+use memberlist_protocol::wire::schema::compare::{Mismatch, compare};
+use memberlist_protocol::wire::schema::description::Description;
 use siphasher::sip::SipHasher13;
 use tokio::sync::broadcast;
 
@@ -75,7 +76,8 @@ pub(crate) struct LocalMap {
     pub(crate) options: MapOptions,
     /// The map's key and value types. A `Schema` normally describes a message and its result. Here, the
     /// message part describes the keys, and the result part describes the values.
-    pub(crate) types: Schema,
+    pub(crate) types: Description,
+    pub(super) encoded_types: Vec<u8>,
     /// A hash of `types`.
     pub(super) fingerprint: u32,
     pub(crate) status: Latest<Status>,
@@ -109,8 +111,8 @@ pub(crate) struct LocalMap {
 }
 
 impl LocalMap {
-    pub(super) fn new(common: Arc<Common>, name: &str, types: Schema, options: MapOptions) -> Self {
-        let fingerprint = fingerprint(&types);
+    pub(super) fn new(common: Arc<Common>, name: &str, types: Description, options: MapOptions) -> Self {
+        let fingerprint = fingerprint(types.schema());
         let map = match options.eviction {
             Some(policy) => LwwMap::evicting(policy),
             None if options.ttl.is_some() => LwwMap::expiring(),
@@ -127,6 +129,7 @@ impl LocalMap {
             inserted_keys: AtomicUsize::new(0),
             name: name.into(),
             options,
+            encoded_types: types.to_bytes(),
             types,
             fingerprint,
             status: Latest::new(Status { opened: None, sync_state: SyncState::Unsynced, is_closed: false }),
@@ -397,11 +400,19 @@ impl LocalMap {
     /// Compares a peer's key and value types, encoded in `types`, with this copy's types. Returns a
     /// description of the mismatch if they are incompatible.
     pub(super) fn type_mismatch(&self, types: &[u8]) -> Option<String> {
-        let Ok(peer_types) = Schema::read(types) else {
+        let Ok(peer_types) = Description::read(types) else {
             return Some("the type description is malformed".to_owned());
         };
-        shape_mismatch("keys", &self.types.message, &peer_types.message)
-            .or_else(|| shape_mismatch("values", &self.types.result, &peer_types.result))
+        // Each node must be able to read what the other one writes.
+        let either_way =
+            |peer: &_, local: &_| compare(peer, local).refused.or_else(|| compare(local, peer).refused);
+        let mismatch = peer_types.compare(&self.types, |peer, local| Mismatch {
+            message: either_way(&peer.message, &local.message),
+            result: either_way(&peer.result, &local.result),
+            ..Mismatch::default()
+        });
+        let in_keys = mismatch.message.map(|why| format!("in the keys {why}"));
+        in_keys.or_else(|| mismatch.result.map(|why| format!("in the values {why}")))
     }
 
     pub(super) fn metrics(&self) -> MapMetrics {
@@ -448,12 +459,6 @@ fn writer_id(node_id: &NodeId, map_id: u64, created: u64) -> u64 {
     hasher.write_u64(map_id);
     hasher.write_u64(created);
     hasher.finish()
-}
-
-/// Describes why one of the two nodes cannot decode the other node's keys or values, which `what` names.
-fn shape_mismatch(what: &str, local: &Shape, peer: &Shape) -> Option<String> {
-    let why = compare(peer, local).refused.or_else(|| compare(local, peer).refused)?;
-    Some(format!("in the {what} {why}"))
 }
 
 fn microseconds(time: Duration) -> u64 {

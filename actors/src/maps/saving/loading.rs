@@ -136,7 +136,9 @@ impl Saver {
         if !file.writes.is_empty()
             && let Some(why) = local_map.type_mismatch(&file.types)
         {
-            return Err(format!("it has incompatible types: {why}"));
+            return Err(format!(
+                "it has incompatible types: {why}; restore the previous types, or use another name and file"
+            ));
         }
         Ok(())
     }

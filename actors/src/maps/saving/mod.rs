@@ -263,7 +263,7 @@ impl Saver {
     fn describe(&self, file: &FileState) -> (SavedState, MapFile) {
         let local_map = &self.map.local;
         let label = self.map.node.shared.credentials.read().labels.own;
-        let types = local_map.types.to_bytes();
+        let types = local_map.encoded_types.clone();
 
         local_map.update(|contents, now| {
             let state = self.state_to_save(file, contents.revision);

@@ -163,7 +163,7 @@ impl Delegates {
             key = registration.key,
             from = %logs::node(from),
             why = %logs::text(mismatch),
-            "shared value refused: its type has different fields"
+            "shared value refused: its type has different fields; restore the type, or give it a new KEY"
         );
         false
     }

@@ -6,6 +6,7 @@
 //! arrives.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use memberlist_protocol::link::Lane;
@@ -17,7 +18,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::messaging::context::MessagingContext;
-use crate::messaging::handlers::route::{describe_sender, refuse};
+use crate::messaging::handlers::route::{Route, describe_sender, refuse};
 use crate::messaging::handlers::{IncomingMessage, Payload, UnlinkedMessage};
 use crate::messaging::local::MessagingLocal;
 use crate::messaging::message_bytes::MessageBytes;
@@ -27,7 +28,7 @@ use crate::messaging::send_queues::{MessageKind, OutboundMessage};
 use crate::messaging::type_mismatches::Direction;
 use crate::metrics::DropReason;
 use crate::public_types::Sender;
-use crate::public_types::message_type::MessageType;
+use crate::public_types::message_type::{MessageType, REMEDY};
 use crate::runtime::logs::Subject;
 use crate::runtime::{Core, LogLine, ResponseSender, after, log, logs};
 
@@ -45,7 +46,7 @@ impl MessagingLocal {
     /// Delivers a datagram or a broadcast to its handler, unless the handler expects an incompatible type.
     ///
     /// `wire_kind` is the message KIND as received, including its type fingerprint. An untyped message has no
-    /// fingerprint, and neither has a KIND that leaves no room for one.
+    /// fingerprint.
     pub(crate) fn deliver_unlinked(
         self: &Rc<Self>,
         from: &Sender,
@@ -59,8 +60,8 @@ impl MessagingLocal {
 
         if let Some(route) = &route_to_check {
             let served = &route.message_type;
-            let Some(comparison) = self.handlers.remote_types.compare(wire_kind, served) else {
-                self.hold_until_described(from, wire_kind, served, message);
+            let Some(comparison) = self.handlers.remote_types.check(wire_kind, &message.bytes, served) else {
+                self.hold_until_described(from, wire_kind, message);
                 return;
             };
             if let Err(reason) = comparison {
@@ -70,10 +71,21 @@ impl MessagingLocal {
             }
         }
 
+        self.deliver_checked(from, kind, route_to_check, message);
+    }
+
+    /// Delivers a message to the route whose type it fits, or to any handler if it has no type to check.
+    fn deliver_checked(
+        &self,
+        from: &Sender,
+        kind: &str,
+        route: Option<Arc<Route>>,
+        message: UnlinkedMessage,
+    ) {
         let UnlinkedMessage { bytes, reliable, responder } = message;
         let mut incoming = IncomingMessage::new(from, kind, Payload::Owned(bytes));
         incoming.reliable = reliable;
-        let receipt = match route_to_check {
+        let receipt = match route {
             // Another lookup could find a new handler, whose type has not been checked.
             Some(route) => (route.deliver)(&route, &self.core, &mut incoming),
             None => self.deliver(incoming),
@@ -81,18 +93,25 @@ impl MessagingLocal {
         send_receipt(responder, receipt);
     }
 
+    /// Refuses a message whose schema is unavailable for this `reason`, unless it is safe to decode anyway.
+    fn deliver_undescribed(&self, from: &Sender, wire_kind: &str, message: UnlinkedMessage, reason: &str) {
+        let kind = tagged_kind::untag(wire_kind);
+        let route = self.route(HandlerName::of(kind));
+        if let Some(route) = &route
+            && !route.message_type.needs_no_description(wire_kind, &message.bytes)
+        {
+            log_refusal(&self.core, from, &route.message_type, SCHEMA_UNKNOWN, reason);
+            refuse_as_undecodable(&self.core, message);
+            return;
+        }
+        self.deliver_checked(from, kind, route, message);
+    }
+
     /// Buffers a message whose schema is unknown, and requests the schema from the message's sender. No new
     /// request is sent if one is already in flight.
-    fn hold_until_described(
-        self: &Rc<Self>,
-        from: &Sender,
-        wire_kind: &str,
-        served: &MessageType,
-        message: UnlinkedMessage,
-    ) {
+    fn hold_until_described(self: &Rc<Self>, from: &Sender, wire_kind: &str, message: UnlinkedMessage) {
         let Some(peer) = from.id() else {
-            log_refusal(&self.core, from, served, SCHEMA_UNKNOWN, "the sender is not known to be a member");
-            refuse_as_undecodable(&self.core, message);
+            self.deliver_undescribed(from, wire_kind, message, "the sender is not known to be a member");
             return;
         };
 
@@ -100,7 +119,7 @@ impl MessagingLocal {
         match self.handlers.remote_types.hold(&key, message) {
             Ok(is_first_message) => {
                 if is_first_message {
-                    let lookup = self.clone().look_up_schema(key, from.clone(), served.clone());
+                    let lookup = self.clone().look_up_schema(key, from.clone());
                     self.local.spawn("schema", lookup);
                 }
             }
@@ -109,7 +128,7 @@ impl MessagingLocal {
     }
 
     /// Requests a schema, and then delivers or refuses the messages that are buffered under `key`.
-    async fn look_up_schema(self: Rc<Self>, key: (NodeId, Box<str>), from: Sender, served: MessageType) {
+    async fn look_up_schema(self: Rc<Self>, key: (NodeId, Box<str>), from: Sender) {
         let (peer, wire_kind) = &key;
         let response = timeout(LOOKUP_TIMEOUT, request_schema(&self.messaging, peer, wire_kind)).await;
         let schema = response.unwrap_or_else(|_| Err("timed out".to_owned()));
@@ -124,9 +143,8 @@ impl MessagingLocal {
             }
             // The failure is not cached, so the next message starts another lookup.
             Err(reason) => {
-                log_refusal(&self.core, &from, &served, SCHEMA_UNKNOWN, &reason);
                 for message in messages {
-                    refuse_as_undecodable(&self.core, message);
+                    self.deliver_undescribed(&from, wire_kind, message, &reason);
                 }
             }
         }
@@ -221,7 +239,7 @@ fn report_mismatch(node: &MessagingContext, from: &Sender, served: &MessageType,
         served = served.name(),
         from,
         why = %logs::text(reason),
-        "datagram or broadcast refused: {FIELDS_DIFFER}"
+        "datagram or broadcast refused: {FIELDS_DIFFER}; {REMEDY}"
     );
 }
 

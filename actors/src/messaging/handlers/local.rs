@@ -15,6 +15,7 @@ use super::table::HandlerTable;
 use super::uploads::{StartedUpload, UploadRoute};
 use crate::context::actor_messages::Backlog;
 use crate::messaging::send_queues::ReceivedTypes;
+use crate::messaging::send_queues::types::Arrival;
 use crate::messaging::type_mismatches::TypeMismatches;
 use crate::metrics::DropReason;
 use crate::public_types::Sender;
@@ -57,7 +58,7 @@ impl Handlers {
     ) -> StartedUpload {
         let route = self.uploads.borrow().get(&name).cloned();
         if let Some(route) = &route
-            && !self.is_head_compatible(core, name, &from, schema, route)
+            && !self.is_head_compatible(core, name, &from, (head, schema), route)
         {
             core.counters.count_drop(DropReason::Undecodable);
             return Err(Receipt::Undecodable);
@@ -80,7 +81,7 @@ impl Handlers {
         core: &Core,
         name: HandlerName<'_>,
         from: &NodeId,
-        schema: &[u8],
+        (head, schema): (&[u8], &[u8]),
         route: &UploadRoute,
     ) -> bool {
         // Each upload has a dedicated connection, so it needs its own set of received schemas.
@@ -93,15 +94,8 @@ impl Handlers {
         let sender = Sender::Member(from.clone());
         // This count only invalidates cached results, of which the new set has none.
         let registrations = 0;
-        let is_request = true;
-        types.accepts(
-            core,
-            &self.table.mismatches,
-            registrations,
-            (&sender, name),
-            &route.head_type,
-            is_request,
-        )
+        let message = Arrival { sender: &sender, name, bytes: head, is_request: true };
+        types.accepts(core, &self.table.mismatches, registrations, message, &route.head_type)
     }
 
     /// Removes the handler that a subscription has registered.

@@ -3,13 +3,13 @@
 
 use std::any::TypeId;
 use std::cell::{Cell, RefCell};
-use std::rc::Rc;
 
 use bytes::Bytes;
 use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::message::Receipt;
 use memberlist_protocol::wire::schema::MAX_SCHEMA;
+use memberlist_protocol::wire::schema::compare::Difference;
 
 use crate::public_types::message_type::MessageType;
 use crate::runtime::ResponseSender;
@@ -68,30 +68,33 @@ struct RemoteType {
 /// The result of comparing a peer's schema with a local type.
 struct Comparison {
     local_type: TypeId,
-    /// The error describes the difference.
-    result: Result<(), Rc<str>>,
+    /// See [`MessageType::replaced_fields`].
+    result: Result<Vec<Difference>, String>,
 }
 
 impl RemoteTypes {
-    /// Checks whether the sender's message type is compatible with `served`, the type that the local handler
-    /// expects. `tagged_kind` is the message's KIND with its type fingerprint. Returns `None` if the sender's schema
-    /// is not cached.
-    pub(crate) fn compare(&self, tagged_kind: &str, served: &MessageType) -> Option<Result<(), Rc<str>>> {
-        if served.tagged_kind() == Some(tagged_kind) {
+    /// Checks whether a handler for the type `served` can accept the message `bytes`. `tagged_kind` is the message's
+    /// KIND with its type fingerprint. Returns `None` if the sender's schema is not cached.
+    pub(crate) fn check(
+        &self,
+        tagged_kind: &str,
+        bytes: &[u8],
+        served: &MessageType,
+    ) -> Option<Result<(), String>> {
+        if served.tagged_kind() == tagged_kind {
             return Some(Ok(()));
         }
 
         let mut schemas = self.schemas.borrow_mut();
-        let remote_type = schemas.get_mut(tagged_kind)?;
-        if let Some(comparison) = &remote_type.last_comparison
-            && comparison.local_type == served.id()
-        {
-            return Some(comparison.result.clone());
-        }
+        let RemoteType { schema, last_comparison } = schemas.get_mut(tagged_kind)?;
+        last_comparison.take_if(|comparison| comparison.local_type != served.id());
+        let compare = || Comparison { local_type: served.id(), result: served.replaced_fields(schema) };
 
-        let result = served.check_written_as(&remote_type.schema).map_err(Rc::from);
-        remote_type.last_comparison = Some(Comparison { local_type: served.id(), result: result.clone() });
-        Some(result)
+        let refusal = match &last_comparison.get_or_insert_with(compare).result {
+            Ok(replaced) => replaced.iter().find(|field| field.affects(bytes)).map(ToString::to_string),
+            Err(difference) => Some(difference.clone()),
+        };
+        Some(refusal.map_or(Ok(()), Err))
     }
 
     /// Caches a schema that has been fetched.

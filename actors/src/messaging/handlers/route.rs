@@ -242,7 +242,7 @@ pub(crate) fn decode_and_handle<M: PeerMessage, R>(
     bytes: &[u8],
     handle: impl FnOnce(M) -> R,
 ) -> Option<R> {
-    if let Ok(Ok(result)) = catch(|| decode_unguarded(bytes).map(handle)) {
+    if let Ok(Ok(result)) = catch(|| decode_unguarded::<M, M>(bytes).map(handle)) {
         return Some(result);
     }
     report_unreadable::<M>(core, served, from, bytes);
@@ -268,7 +268,7 @@ pub(crate) fn report_unreadable<M: PeerMessage>(
         kind = served.kind(),
         served = served.name(),
         from = sender_description,
-        why = why_undecodable::<M>(bytes),
+        why = why_undecodable::<M, M>(bytes),
         "cannot decode message as the served type"
     );
 }
@@ -286,6 +286,11 @@ pub(crate) fn describe_sender(from: &Sender) -> (Name, String) {
 /// registered under the same KIND, if any. If the two types have different fields, logs an error that names
 /// both types and returns false.
 pub(super) fn check_same_type(core: &Core, served: Option<&MessageType>, new_type: &MessageType) -> bool {
+    if let Err(why) = new_type.check_kind_is_unique() {
+        tracing::error!(node = %core.logs.node(), why, "handler not registered");
+        return false;
+    }
+
     let Some(served) = served else { return true };
     if served.is_like(new_type) {
         return true;

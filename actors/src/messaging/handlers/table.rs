@@ -22,7 +22,7 @@ use super::queue::{HandlerQueue, MessageQueue, QueuedMessage};
 use super::route::{Route, check_same_type, pause_sender, refuse, refuse_unserved};
 use crate::context::actor_messages::Backlog;
 use crate::messaging::affinity::ThreadAffinity;
-use crate::messaging::send_queues::types::LoggedMismatches;
+use crate::messaging::send_queues::types::{Arrival, LoggedMismatches};
 use crate::metrics::DropReason;
 use crate::public_types::UserBytes;
 use crate::public_types::handler_span::HandlerSpan;
@@ -185,17 +185,11 @@ impl FoundHandler<'_> {
             return None;
         };
 
-        let sender_and_handler = (incoming.from, incoming.name);
         let is_request = incoming.responder.is_some();
+        let message =
+            Arrival { sender: incoming.from, name: incoming.name, bytes: &incoming.bytes, is_request };
         let is_compatible = incoming.types.is_none_or(|types| {
-            types.accepts(
-                core,
-                self.mismatches,
-                routes.registrations,
-                sender_and_handler,
-                &route.message_type,
-                is_request,
-            )
+            types.accepts(core, self.mismatches, routes.registrations, message, &route.message_type)
         });
         if !is_compatible {
             core.counters.count_drop(DropReason::Undecodable);

@@ -183,6 +183,7 @@ impl Peer {
     /// Sends an encoded message in a datagram, or over the link if it is too large for a datagram.
     #[inline]
     fn cast_encoded<M: PeerMessage>(&self, bytes: &[u8]) -> Result<(), SendError> {
+        peer_message::check_tagged::<M>();
         let message_type = MessageType::of::<M>();
         match self.send_datagram(Some(&message_type), bytes) {
             Err(SendError::TooLarge { .. }) => {
@@ -480,7 +481,7 @@ impl Peer {
         bytes: MessageBytes,
         if_unseen: Option<&UnseenFailure>,
     ) -> Result<Sent, SendError> {
-        self.queue_with_outcome(M::KIND, M::LANE, Some(MessageType::find::<M>), bytes, if_unseen)
+        self.queue_with_outcome(M::KIND, M::LANE, Some(MessageType::of::<M>), bytes, if_unseen)
     }
 
     /// Queues a one-way message, and returns a future for its delivery outcome. Untyped bytes have an empty `kind` and
@@ -553,7 +554,7 @@ impl Peer {
     /// Queues the message of a `Recipient` like [`send_wait`](Self::send_wait). A failed delivery is only logged.
     pub(super) async fn forward<M: PeerMessage>(&self, message: &M) -> Result<(), SendError> {
         let bytes = encode_message(message)?;
-        let find_type: Option<FindType> = Some(MessageType::find::<M>);
+        let find_type: Option<FindType> = Some(MessageType::of::<M>);
         let try_queue = || {
             self.queue_one_way(
                 M::KIND,

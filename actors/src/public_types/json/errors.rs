@@ -3,13 +3,20 @@
 
 use std::any::type_name;
 
+use memberlist_protocol::wire::schema::compare::Difference;
+use serde::de::Error as _;
 use serde_json::Error;
+
+use super::position::shown_name;
 
 const DECODING_PREFIX: &str = "cannot decode JSON as ";
 
+const RENAME_PREFIX: &str = "the sender's type differs: ";
+
 /// Prefixes of the serde error messages that are safe to log. These messages contain only names from the
 /// target type, and no input values.
-const PREFIXES_WITHOUT_VALUES: [&str; 6] = [
+const PREFIXES_WITHOUT_VALUES: [&str; 7] = [
+    RENAME_PREFIX,
     "missing field `",
     "duplicate field `",
     "data did not match any variant of untagged enum ",
@@ -32,6 +39,14 @@ pub(super) fn encoding<T>(error: &Error) -> String {
 
 pub(super) fn decoding<T>(error: &Error) -> String {
     format!("{DECODING_PREFIX}{}: {}", type_name::<T>(), redacted(error))
+}
+
+pub(super) fn renamed(ignored: &str, missing: &str) -> Error {
+    let [ignored, missing] = [ignored, missing].map(|name| shown_name(name).to_owned());
+    Error::custom(format_args!(
+        "{RENAME_PREFIX}{}",
+        Difference::Replaced { ignored, missing, key: String::new() }
+    ))
 }
 
 pub(super) fn not_json<T>() -> String {

@@ -7,13 +7,14 @@ use std::ops::{Deref, DerefMut};
 use actix::dev::{MessageResponse, OneshotSender};
 use actix::{Actor, Message};
 use memberlist_protocol::wire::schema::trace::OPAQUE;
-use serde::de::{self, DeserializeOwned, SeqAccess, Visitor};
+use serde::de::{self, DeserializeOwned, DeserializeSeed, SeqAccess, Visitor};
 use serde::ser::{self, SerializeStruct};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 pub(crate) mod errors;
 pub(crate) mod fields;
 mod position;
+mod renames;
 mod tracker;
 mod writer;
 
@@ -64,6 +65,8 @@ mod tests;
 ///   those fields are lost, unless the type keeps them in a `#[serde(flatten)]` map.
 /// - A value that the reader cannot decode, for example because a required field is missing, is refused. The
 ///   error explains why decoding failed, and never quotes the value.
+/// - A message is also refused if the receiver ignores one of its fields and misses another, as after a rename; see
+///   [`MessageType`](crate::MessageType). This does not apply to stored values, so rename their fields with `alias`.
 /// - `T` and `Json<T>` are different types on the wire. Switching between them requires a new `KIND` or map
 ///   name.
 ///
@@ -74,12 +77,11 @@ mod tests;
 /// - a float that is NaN or infinite (finite floats and 128-bit integers are read back exactly);
 /// - a map key that is not a string, a number, a `bool` or a unit variant;
 /// - more than 127 levels of arrays and objects;
-/// - a type that cannot read its own output, such as a `u128` inside `flatten` or `untagged`. The sender
-///   detects this by decoding the first value of each type that it sends, and a sample of later values.
+/// - a value that its own type would not read back as it is. Examples are `Some(None)` without a `deserialize_with`
+///   function, `skip_serializing_if` without a matching default, and a `u128` inside `flatten` or `untagged`.
 ///
-/// As in any JSON, `Some(None)` and `Some(())` are read back as `None`, and bytes become an array of numbers.
-/// Keep large binary fields outside the wrapper. Do not use `Json` for map keys or set elements, because keys
-/// are compared by their bytes, which change when a field is added.
+/// Bytes become an array of numbers, so keep large binary fields outside the wrapper. Do not use `Json` for map keys
+/// or set elements, because keys are compared by their bytes, which change when a field is added.
 ///
 /// In a human-readable format, including another `Json`, the wrapper is transparent: it is written as `T`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -168,15 +170,32 @@ impl Serialize for Text<'_> {
 
 impl<'de, T: DeserializeOwned> Deserialize<'de> for Json<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        if deserializer.is_human_readable() {
-            return T::deserialize(deserializer).map(Self);
-        }
-        deserializer.deserialize_struct(OPAQUE, FIELDS, FieldsVisitor(PhantomData))
+        read(deserializer, |_, _| Ok(()))
     }
 }
 
+/// Reads a `Json` that a peer has just sent, which unlike a stored one must not have [renamed](renames) fields.
+pub(super) fn read_received<'de, T: Serialize + DeserializeOwned + 'static, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Json<T>, D::Error> {
+    read(deserializer, renames::check)
+}
+
+/// Checks a value against the text from which it was read.
+type Check<T> = fn(&T, &[u8]) -> serde_json::Result<()>;
+
+fn read<'de, T: DeserializeOwned, D: Deserializer<'de>>(
+    deserializer: D,
+    check: Check<T>,
+) -> Result<Json<T>, D::Error> {
+    if deserializer.is_human_readable() {
+        return T::deserialize(deserializer).map(Json);
+    }
+    deserializer.deserialize_struct(OPAQUE, FIELDS, FieldsVisitor(check))
+}
+
 /// Reads the marker and the text of a `Json` in a binary format.
-struct FieldsVisitor<T>(PhantomData<T>);
+struct FieldsVisitor<T>(Check<T>);
 
 impl<'de, T: DeserializeOwned> Visitor<'de> for FieldsVisitor<T> {
     type Value = Json<T>;
@@ -188,52 +207,65 @@ impl<'de, T: DeserializeOwned> Visitor<'de> for FieldsVisitor<T> {
     fn visit_seq<A: SeqAccess<'de>>(self, mut fields: A) -> Result<Json<T>, A::Error> {
         // Both fields are read before the marker is checked, so that the schema tracer sees both.
         let marker = fields.next_element()?;
-        let parsed = fields.next_element()?;
+        let parsed = fields.next_element_seed(TextVisitor(self.0))?;
         from_fields(marker, parsed)
+    }
+
+    // The schema tracer offers the content itself.
+    fn visit_newtype_struct<D: Deserializer<'de>>(self, content: D) -> Result<Json<T>, D::Error> {
+        T::deserialize(content).map(Json)
     }
 
     // CBOR and some other binary formats write a struct as a map.
     fn visit_map<A: de::MapAccess<'de>>(self, mut fields: A) -> Result<Json<T>, A::Error> {
         let marker = fields.next_entry::<de::IgnoredAny, _>()?.map(|(_, marker)| marker);
-        let parsed = fields.next_entry::<de::IgnoredAny, _>()?.map(|(_, parsed)| parsed);
+        let parsed = fields
+            .next_entry_seed(PhantomData::<de::IgnoredAny>, TextVisitor(self.0))?
+            .map(|(_, parsed)| parsed);
         from_fields(marker, parsed)
     }
 }
 
-fn from_fields<T, E: de::Error>(marker: Option<char>, parsed: Option<Parsed<T>>) -> Result<Json<T>, E> {
+fn from_fields<T, E: de::Error>(
+    marker: Option<char>,
+    parsed: Option<serde_json::Result<T>>,
+) -> Result<Json<T>, E> {
     match (marker, parsed) {
-        (Some(MARKER), Some(Parsed(Ok(value)))) => Ok(Json(value)),
-        (Some(MARKER), Some(Parsed(Err(error)))) => Err(E::custom(errors::decoding::<T>(&error))),
+        (Some(MARKER), Some(Ok(value))) => Ok(Json(value)),
+        (Some(MARKER), Some(Err(error))) => Err(E::custom(errors::decoding::<T>(&error))),
         _ => Err(E::custom(errors::not_json::<T>())),
     }
 }
 
-/// The result of parsing the JSON text directly from the outer deserializer's buffer, without copying the
-/// text.
-struct Parsed<T>(serde_json::Result<T>);
+/// Parses the JSON text directly from the outer deserializer's buffer, without copying the text.
+struct TextVisitor<T>(Check<T>);
 
-impl<'de, T: DeserializeOwned> Deserialize<'de> for Parsed<T> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_byte_buf(TextVisitor(PhantomData))
+impl<'de, T: DeserializeOwned> DeserializeSeed<'de> for TextVisitor<T> {
+    type Value = serde_json::Result<T>;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
+        deserializer.deserialize_byte_buf(self)
     }
 }
 
-struct TextVisitor<T>(PhantomData<T>);
-
 impl<T: DeserializeOwned> Visitor<'_> for TextVisitor<T> {
-    type Value = Parsed<T>;
+    type Value = serde_json::Result<T>;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("the bytes of a JSON text")
     }
 
-    fn visit_bytes<E: de::Error>(self, bytes: &[u8]) -> Result<Parsed<T>, E> {
+    fn visit_bytes<E: de::Error>(self, bytes: &[u8]) -> Result<Self::Value, E> {
         // One UTF-8 check of the whole text is quicker than a check of each string.
         let result = match str::from_utf8(bytes) {
-            Ok(text) => serde_json::from_str(text),
+            Ok(text) => {
+                fields::note_ignored_fields::<Json<T>>(text);
+                serde_json::from_str(text)
+            }
             // Leave it to serde_json to find the invalid bytes, and to describe the error.
             Err(_) => serde_json::from_slice(bytes),
         };
-        Ok(Parsed(result))
+        let Self(check) = self;
+        Ok(result.and_then(|value| check(&value, bytes).map(|()| value)))
     }
 }

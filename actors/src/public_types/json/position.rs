@@ -36,9 +36,7 @@ impl Position {
 
     /// Records that the current key is the name of a struct's field.
     pub(super) fn set_field(&mut self, name: &str) {
-        // The writer may have had a map where the reader has a struct, so an unknown name may be user data.
-        let shown_name = if looks_like_field_name(name) { name } else { HIDDEN };
-        self.field.push_str(shown_name);
+        self.field.push_str(shown_name(name));
     }
 
     /// Moves to the value of the most recent key. Returns the argument for [`return_to`](Self::return_to).
@@ -68,8 +66,10 @@ impl Position {
     }
 }
 
-fn looks_like_field_name(name: &str) -> bool {
-    name.len() <= MAX_NAME_BYTES
+/// Hides a name that may be user data, because the writer may have had a map where the reader has a struct.
+pub(super) fn shown_name(name: &str) -> &str {
+    let looks_like_field_name = name.len() <= MAX_NAME_BYTES
         && name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_')
-        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-'))
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-'));
+    if looks_like_field_name { name } else { HIDDEN }
 }

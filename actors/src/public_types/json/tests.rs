@@ -3,21 +3,25 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU8;
 
-use memberlist_protocol::wire::native::{decode_payload, encode_payload};
+use memberlist_protocol::wire::native::decode_payload;
 use memberlist_protocol::wire::schema::Shape;
 use memberlist_protocol::wire::schema::compare::compare;
+use memberlist_protocol::wire::schema::trace::{Mode, trace};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::public_types::message_type::shape;
 use crate::public_types::readable;
 
 /// Encodes a value the way a sending node does, including the check that the result can be decoded.
 fn encode<T: Serialize + DeserializeOwned + 'static>(value: T) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
-    encode_payload(&Json(value), &mut bytes)?;
-    readable::check::<Json<T>>(&bytes)?;
+    readable::write_faithfully::<Json<T>>(&Json(value), &mut bytes)?;
     Ok(bytes)
+}
+
+/// Traces a type as 0.1.7 does, which sees no fields inside JSON.
+fn shape<T: DeserializeOwned>() -> Shape {
+    trace::<T>(Mode::Baseline)
 }
 
 /// Decodes a value, or returns the explanation that a receiving node would log.
@@ -141,7 +145,7 @@ fn wrapper_is_transparent_in_a_human_readable_format() {
 }
 
 #[test]
-fn schema_is_the_same_for_every_content_and_differs_from_a_string() {
+fn baseline_schema_is_the_same_for_every_content_and_differs_from_a_string() {
     let json = shape::<Json<Order>>();
     assert_eq!([shape::<Json<u8>>(), shape::<Json<Value>>()], [json.clone(), json.clone()]);
     for other in [shape::<String>(), shape::<(String, String)>(), shape::<Vec<u8>>()] {

@@ -17,8 +17,8 @@ use std::time::Instant;
 
 use actix::dev::MessageResponse;
 use actix::prelude::*;
-use actix_memberlist::internal::{instrument_response, lock, why_undecodable};
-use actix_memberlist::{PeerMessage, from_bytes};
+use actix_memberlist::PeerMessage;
+use actix_memberlist::internal::{decode_received, instrument_response, lock, why_undecodable};
 use futures_util::FutureExt;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
@@ -361,7 +361,7 @@ where
     A: Actor<Context = Context<A>> + Handler<M>,
     M: PeerMessage,
 {
-    let Ok(msg) = from_bytes::<M>(body) else {
+    let Ok(msg) = decode_received::<M, M>(body) else {
         return refuse_undecodable::<M>(&pump.requests, body);
     };
 
@@ -442,7 +442,7 @@ fn to_outcome<M: PeerMessage>(result: Option<M::Result>, span: Option<Box<Span>>
 /// Refuses a request, and lets the host log the cause, because the refusal has no field for it.
 #[cold]
 fn refuse_undecodable<M: PeerMessage>(requests: &Requests, body: &[u8]) -> Begun {
-    if let Some(why) = why_undecodable::<M>(body) {
+    if let Some(why) = why_undecodable::<M, M>(body) {
         requests.activation.host.notices.add(Notice::UnreadableRequest, &format!("{}: {why}", M::KIND));
     }
     Begun::Answered(Outcome::Refused(Refusal::Undecodable))

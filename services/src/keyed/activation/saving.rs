@@ -19,7 +19,7 @@ use crate::keyed::routing::messages::Outcome;
 use crate::keyed::saved_state::{Format, HandedState};
 use crate::keyed::state_types::StateTypes;
 
-/// One in this many saves is checked by decoding it again. That detects a type that cannot read its own output.
+/// One in this many saves is encoded twice. That detects a text that changes although the actor does not.
 const CHECK_INTERVAL: u32 = 1024;
 
 /// The number of first saves that are all checked, so that even a short test reveals such a type.
@@ -108,10 +108,15 @@ impl<A> Saver<A> {
             let last_request = activation.has_begun_request.load().then(|| activation.last_active.load());
             let state = State { format: &self.format, bytes: text, is_initial, last_request };
 
-            // Only some saves are checked. If the check cannot decode the text, the text is not committed.
             if is_check_due {
-                committed = types.check(&to_handed_state(state));
                 self.report_unstable_text(actor, text, activation);
+            }
+            // Whether a text can be read depends on its values, and only this caller can be told.
+            let store = activation.host.store.as_ref();
+            if !store
+                .is_some_and(|store| store.lock().has_saved(activation.slot, activation.key.text(), &state))
+            {
+                committed = types.read_back(text);
             }
             if committed.is_ok() {
                 committed = commit(activation, Change::Ran(state), responses).map_err(|why| why.to_string());

@@ -135,7 +135,8 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     where
         A: Serialize + DeserializeOwned,
     {
-        let encode: Encode<A> = Box::new(|actor, on_encoded| encode_value(&Json(actor), on_encoded));
+        let encode: Encode<A> =
+            Box::new(|actor, on_encoded| encode_value::<Json<A>>(&Json(actor), on_encoded));
         self.keep(encode, |actor, saved: A| *actor = saved)
     }
 
@@ -157,7 +158,7 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     ) -> Self {
         let encode: Encode<A> = Box::new(move |actor, on_encoded| {
             let state = Json(save(actor));
-            encode_value(&state, on_encoded)
+            encode_value::<Json<S>>(&state, on_encoded)
         });
         self.keep(encode, restore)
     }

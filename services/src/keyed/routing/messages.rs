@@ -2,7 +2,7 @@
 //! specific host, identified by its registration number.
 
 use actix::Message;
-use actix_memberlist::internal::{Embedded, decode_value, encode_message};
+use actix_memberlist::internal::{Embedded, encode_message};
 use actix_memberlist::peer_messages::Lane;
 use actix_memberlist::{Json, PeerMessage, from_bytes, to_bytes};
 use bytes::Bytes;
@@ -37,6 +37,7 @@ impl<M: PeerMessage> PeerMessage for Deliver<M> {
     const KIND: &'static str = M::KIND;
     const LANE: Lane = M::LANE;
     const IS_ENVELOPE: bool = true;
+    const DERIVED_IN: Option<&'static str> = M::DERIVED_IN;
 }
 
 /// A request that the key's host handles itself. The result is whether the key had a state.
@@ -126,9 +127,4 @@ pub(crate) fn encode_result<M: PeerMessage>(result: M::Result) -> Result<Payload
     let encoded =
         if M::IS_JSON { encode_message(&Value(Json(result))) } else { encode_message(&Value(result)) };
     encoded.map(Payload).map_err(|error| error.to_string())
-}
-
-#[inline]
-pub(crate) fn decode_result<M: PeerMessage>(bytes: &[u8]) -> Result<M::Result, String> {
-    if M::IS_JSON { decode_value(bytes).map(Json::into_inner) } else { decode(bytes) }
 }

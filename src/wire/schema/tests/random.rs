@@ -87,7 +87,9 @@ impl<'de> DeserializeSeed<'de> for Expected<'_> {
             Shape::List(_) => deserializer.deserialize_seq(self),
             Shape::Fields(fields) => deserializer.deserialize_tuple(fields.len(), self),
             Shape::Variants(_) => deserializer.deserialize_enum("", &[], self),
-            Shape::Unknown => Err(D::Error::custom("unknown shapes are never generated")),
+            Shape::Unknown | Shape::Sealed(_) | Shape::Json(_) => {
+                Err(D::Error::custom("such shapes are never generated"))
+            }
         }
     }
 }
@@ -245,7 +247,7 @@ fn random_value(shape: &Shape, rng: &mut impl Rng) -> Value {
             let content = Box::new(random_value(shape, rng));
             Value::Variant { index: index as u32, name: name.clone(), content }
         }
-        Shape::Unknown => unreachable!("unknown shapes are never generated"),
+        Shape::Unknown | Shape::Sealed(_) | Shape::Json(_) => unreachable!("such shapes are never generated"),
     }
 }
 
@@ -319,11 +321,10 @@ fn types_that_the_comparison_accepts_are_read_as_written() {
             };
             read += 1;
 
-            // A leaf may get another path and a variant another name, but no path may get another value.
+            // A wrapper may give a leaf another path, but no path may get another value.
             let found_leaves = leaves(&found);
             for (name, leaf) in leaves(&value) {
-                let is_kept =
-                    found_leaves.get(&name).is_none_or(|found| *found == leaf) || name.ends_with('!');
+                let is_kept = found_leaves.get(&name).is_none_or(|found| *found == leaf);
                 assert!(is_kept, "seed {seed}: {name} of {written:?} read as {expected:?}: {found:?}");
             }
         }

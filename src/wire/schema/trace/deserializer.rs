@@ -2,21 +2,22 @@
 //!
 //! It performs one *pass* of the [tracer](super): one call of the type's `Deserialize`. Each field or element
 //! of the type has a [`Position`] in a tree, which records what the type requested there, and which sample or
-//! branch to supply. An [opaque](OPAQUE) struct cannot be constructed from samples, so it ends the pass.
+//! branch to supply.
 
 use std::any::type_name;
 use std::cell::{Cell, RefCell};
-use std::fmt;
+use std::marker::PhantomData;
+use std::mem::discriminant;
 
-use serde::de::value::U32Deserializer;
+use serde::de::value::{StrDeserializer, U32Deserializer};
 use serde::de::{
-    DeserializeSeed, Deserializer, EnumAccess, Error, IntoDeserializer, MapAccess, SeqAccess, VariantAccess,
-    Visitor,
+    Deserialize, DeserializeSeed, Deserializer, EnumAccess, Error, IntoDeserializer, MapAccess, SeqAccess,
+    VariantAccess, Visitor,
 };
 
 use super::{
-    Branch, Choice, ChoiceKind, FILLED_BRANCH, OPAQUE, Position, Recorded, SAMPLE_LENGTHS, SAMPLE_NUMBERS,
-    SAMPLE_TEXTS,
+    Branch, Choice, ChoiceKind, FILLED_BRANCH, Mode, Names, OPAQUE, Position, Recorded, SAMPLE_LENGTHS,
+    SAMPLE_NUMBERS, SAMPLE_TEXTS, baseline,
 };
 use crate::wire::schema::Scalar;
 
@@ -28,6 +29,7 @@ const UNNAMED_BRANCHES: &[&str] = &["", ""];
 
 /// The state shared by all deserializer calls in one tracing pass.
 pub(super) struct Pass<'a> {
+    pub(super) mode: Mode,
     pub(super) number: u32,
     /// The number of deserializer calls still allowed.
     pub(super) calls_left: &'a Cell<u32>,
@@ -46,6 +48,8 @@ pub(super) struct Nesting<'a> {
     /// Whether the value is nested in another value of the same type. If so, the tracer only needs to supply
     /// minimal sample values.
     pub(super) is_recursion: bool,
+    /// Whether the value is inside a JSON text.
+    pub(super) is_json: bool,
 }
 
 impl<'a> Nesting<'a> {
@@ -61,20 +65,34 @@ pub(super) struct TracingDeserializer<'a> {
 }
 
 /// The error returned when the traced type rejects a sample value, or when no sample value is available.
-#[derive(Debug)]
-pub(super) struct Rejected;
+#[derive(Debug, thiserror::Error)]
+#[error("no sample value is accepted by the type")]
+pub(super) enum Rejected {
+    Sample,
+    /// A struct has received this field twice. The name is the field's own, and never an alias.
+    Duplicate(&'static str),
+}
 
-impl fmt::Display for Rejected {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("no sample value is accepted by the type")
+impl Error for Rejected {
+    fn custom<T: std::fmt::Display>(_: T) -> Self {
+        Self::Sample
+    }
+
+    fn duplicate_field(name: &'static str) -> Self {
+        Self::Duplicate(name)
     }
 }
 
-impl std::error::Error for Rejected {}
-
-impl Error for Rejected {
-    fn custom<T: fmt::Display>(_: T) -> Self {
-        Self
+impl Names {
+    /// Finds the names that belong together, by letting the identifier type `I` read each name.
+    fn group<'de, I: Deserialize<'de>>(&mut self) {
+        // Only the identifier of a derived `Deserialize` is known to be an enum with one variant for each group.
+        if !self.groups.is_empty() || !type_name::<I>().ends_with("::__Field") {
+            return;
+        }
+        let identify =
+            |name| I::deserialize(StrDeserializer::<Rejected>::new(name)).ok().map(|id| discriminant(&id));
+        self.groups = self.all.chunk_by(|one, next| identify(one) == identify(next)).map(Vec::from).collect();
     }
 }
 
@@ -93,10 +111,10 @@ impl<'a> TracingDeserializer<'a> {
         let Self { position, nesting } = self;
         position.last_pass = nesting.pass.number;
 
-        let calls_left = nesting.pass.calls_left.get().checked_sub(1).ok_or(Rejected)?;
+        let calls_left = nesting.pass.calls_left.get().checked_sub(1).ok_or(Rejected::Sample)?;
         nesting.pass.calls_left.set(calls_left);
         if nesting.depth > MAX_DEPTH {
-            return Err(Rejected);
+            return Err(Rejected::Sample);
         }
 
         if !is_same_call(&position.recorded) {
@@ -111,14 +129,16 @@ impl<'a> TracingDeserializer<'a> {
     }
 
     /// Records that the traced type requested a scalar at this position. Returns the index of the sample
-    /// value to supply.
-    fn record_scalar(self, requested: Scalar) -> Result<usize, Rejected> {
-        let (recorded, _) = self.record_call(
+    /// value to supply, and the sample number with that index.
+    fn record_scalar(self, requested: Scalar) -> Result<(usize, u8), Rejected> {
+        let (recorded, nesting) = self.record_call(
             |recorded| matches!(recorded, Recorded::Scalar { scalar, .. } if *scalar == requested),
             || Recorded::Scalar { scalar: requested, sample: 0 },
         )?;
-        let Recorded::Scalar { sample, .. } = recorded else { return Err(Rejected) };
-        Ok(*sample)
+        let Recorded::Scalar { sample, .. } = recorded else { return Err(Rejected::Sample) };
+        let numbers =
+            if nesting.pass.mode == Mode::Baseline { baseline::SAMPLE_NUMBERS } else { SAMPLE_NUMBERS };
+        Ok((*sample, numbers[*sample % numbers.len()]))
     }
 
     /// Records that the traced type requested a value with at most `max_count` fields. Returns an accessor
@@ -126,10 +146,16 @@ impl<'a> TracingDeserializer<'a> {
     fn record_fields(self, names: &'static [&'static str], max_count: usize) -> Result<Fields<'a>, Rejected> {
         let (recorded, nesting) = self.record_call(
             |recorded| matches!(recorded, Recorded::Fields { .. }),
-            || Recorded::Fields { names, fields: Vec::new() },
+            || Recorded::Fields {
+                names: Names { all: names, groups: Vec::new() },
+                max_count,
+                fields: Vec::new(),
+            },
         )?;
-        let Recorded::Fields { fields: positions, .. } = recorded else { return Err(Rejected) };
-        Ok(Fields { positions, next_index: 0, max_count, nesting })
+        let Recorded::Fields { names, fields: positions, .. } = recorded else {
+            return Err(Rejected::Sample);
+        };
+        Ok(Fields { names, positions, next_index: 0, max_count, nesting })
     }
 
     /// Records a value with `len` unnamed fields. A unit value is a tuple without fields.
@@ -138,17 +164,26 @@ impl<'a> TracingDeserializer<'a> {
     }
 
     /// Records an option, list or enum at this position. Returns the branch that this tracing pass takes.
-    fn record_choice(self, kind: ChoiceKind, names: &[&'static str]) -> Result<SelectedBranch<'a>, Rejected> {
+    fn record_choice(
+        self,
+        kind: ChoiceKind,
+        names: &'static [&'static str],
+    ) -> Result<SelectedBranch<'a>, Rejected> {
         let is_recursion = self.nesting.is_recursion;
         let (recorded, nesting) = self.record_call(
             |recorded| matches!(recorded, Recorded::Choice(choice) if choice.kind == kind),
             || Recorded::Choice(Choice::new(kind, names, is_recursion)),
         )?;
-        let Recorded::Choice(choice) = recorded else { return Err(Rejected) };
+        let Recorded::Choice(choice) = recorded else { return Err(Rejected::Sample) };
+
+        if names.is_empty() && nesting.pass.mode == Mode::Baseline {
+            // The trace of 0.1.7 ends at an enum without variants.
+            nesting.pass.calls_left.set(0);
+        }
 
         let index = choice.selected;
-        let branch = choice.branches.get_mut(index).ok_or(Rejected)?;
-        Ok(SelectedBranch { index, branch, nesting })
+        let branch = choice.branches.get_mut(index).ok_or(Rejected::Sample)?;
+        Ok(SelectedBranch { index, branch, names: &mut choice.names, nesting })
     }
 
     /// Records an option or list. Returns the deserializer for its element, or `None` if it is empty in this
@@ -159,39 +194,53 @@ impl<'a> TracingDeserializer<'a> {
     }
 
     /// Records that this value is nested in another value of the same type. Returns the deserializer for it.
-    fn record_recursion(self) -> Result<Self, Rejected> {
+    fn record_recursion(self, distance: u32) -> Result<Self, Rejected> {
         let (recorded, nesting) = self.record_call(
-            |recorded| matches!(recorded, Recorded::Recursion(_)),
-            || Recorded::Recursion(Box::default()),
+            |recorded| matches!(recorded, Recorded::Recursion { .. }),
+            || Recorded::Recursion { distance, inner: Box::default() },
         )?;
-        let Recorded::Recursion(position) = recorded else { return Err(Rejected) };
-        Ok(Nesting { is_recursion: true, ..nesting }.deserializer(position))
+        let Recorded::Recursion { inner, .. } = recorded else { return Err(Rejected::Sample) };
+        Ok(Nesting { is_recursion: true, ..nesting }.deserializer(inner))
     }
 
-    /// Traces the fields of a struct. If an earlier tracing pass stopped at a field that holds an opaque
-    /// value, tracing resumes at the next field.
+    /// Records an opaque struct. Returns the deserializer for the content of its JSON text.
+    fn record_json(self, names: &'static [&'static str]) -> Result<Self, Rejected> {
+        let (recorded, nesting) = self.record_call(
+            |recorded| matches!(recorded, Recorded::Json { .. }),
+            || Recorded::Json { names, inner: Box::default() },
+        )?;
+        let Recorded::Json { inner, .. } = recorded else { return Err(Rejected::Sample) };
+        Ok(Nesting { is_json: true, ..nesting }.deserializer(inner))
+    }
+
+    /// Traces the fields of a struct, or only those that the pass needs.
     fn trace_struct<'de, V: Visitor<'de>>(
         self,
         names: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Rejected> {
-        let resume_at = self.position.resume_at;
+        let Position { resume_at, probed, is_probing, .. } = *self.position;
         let pass = self.nesting.pass;
-        let mut fields = self.record_fields(names, names.len())?;
-        if resume_at == 0 {
+        let fields = self.record_fields(names, names.len())?;
+        if resume_at == 0 && !is_probing {
             return visitor.visit_seq(fields);
         }
 
         // Only a map can omit fields. The visitor is expected to fail, because the omitted fields are missing.
-        fields.next_index = resume_at;
-        let mut remaining = RemainingFields { fields, has_failed: false };
-        let _ = visitor.visit_map(&mut remaining);
+        // A probe offers one field twice, because the resulting error tells the field's name from its aliases.
+        let indices = if is_probing { vec![probed - 1; 2] } else { (resume_at..names.len()).collect() };
+        let mut selected = SelectedFields { fields, indices: indices.into_iter(), has_failed: false };
+        if let Err(Rejected::Duplicate(name)) = visitor.visit_map(&mut selected) {
+            for group in &mut selected.fields.names.groups {
+                group.sort_by_key(|alias| *alias != name);
+            }
+        }
 
         // If the remaining fields were accepted, the pass counts as having stopped at the omitted opaque value.
-        if !remaining.has_failed {
+        if !selected.has_failed {
             pass.has_reached_opaque.set(true);
         }
-        Err(Rejected)
+        Err(Rejected::Sample)
     }
 
     /// Deserializes a value of type `T` by calling `read`. If the value is nested in another `T`, its
@@ -201,13 +250,14 @@ impl<'a> TracingDeserializer<'a> {
         let name = type_name::<T>();
         let enclosing_count = enclosing_types.borrow().len();
         let repetitions = enclosing_types.borrow().iter().filter(|enclosing| **enclosing == name).count();
+        let outer_types = enclosing_types.borrow().iter().take_while(|enclosing| **enclosing != name).count();
         enclosing_types.borrow_mut().push(name);
 
         let deserializer = match repetitions {
             0 => self,
-            1 => self.record_recursion()?,
+            1 => self.record_recursion((enclosing_count - outer_types) as u32)?,
             // Stop infinite recursion. The enclosing call removes `name` again, when it truncates the list.
-            _ => return Err(Rejected),
+            _ => return Err(Rejected::Sample),
         };
         let value = read(deserializer);
 
@@ -217,9 +267,9 @@ impl<'a> TracingDeserializer<'a> {
 }
 
 /// Generates the deserializer methods for scalars. Each row has the method, the [`Scalar`] that it records,
-/// and the call of the visitor, in which `sample` is the index of the sample to supply.
+/// and the call of the visitor, in which `sample` is the index of the sample to supply, and `number` its value.
 macro_rules! scalars {
-    ($($method:ident: $scalar:ident, |$sample:ident| $visit:ident($value:expr);)*) => {
+    ($($method:ident: $scalar:ident, |$sample:pat_param| $visit:ident($value:expr);)*) => {
         $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Rejected> {
             let $sample = self.record_scalar(Scalar::$scalar)?;
             visitor.$visit($value)
@@ -231,31 +281,32 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
     type Error = Rejected;
 
     scalars! {
-        deserialize_bool: Bool, |sample| visit_bool(sample == 1);
-        deserialize_u8: U8, |sample| visit_u8(SAMPLE_NUMBERS[sample]);
-        deserialize_u16: U16, |sample| visit_u16(SAMPLE_NUMBERS[sample].into());
-        deserialize_u32: U32, |sample| visit_u32(SAMPLE_NUMBERS[sample].into());
-        deserialize_u64: U64, |sample| visit_u64(SAMPLE_NUMBERS[sample].into());
-        deserialize_u128: U128, |sample| visit_u128(SAMPLE_NUMBERS[sample].into());
-        deserialize_i8: I8, |sample| visit_i8(SAMPLE_NUMBERS[sample] as i8);
-        deserialize_i16: I16, |sample| visit_i16(SAMPLE_NUMBERS[sample].into());
-        deserialize_i32: I32, |sample| visit_i32(SAMPLE_NUMBERS[sample].into());
-        deserialize_i64: I64, |sample| visit_i64(SAMPLE_NUMBERS[sample].into());
-        deserialize_i128: I128, |sample| visit_i128(SAMPLE_NUMBERS[sample].into());
-        deserialize_f32: F32, |sample| visit_f32(sample as f32);
-        deserialize_f64: F64, |sample| visit_f64(sample as f64);
-        deserialize_char: Char, |sample| visit_char(if sample == 0 { 'a' } else { '0' });
-        deserialize_str: Text, |sample| visit_borrowed_str(SAMPLE_TEXTS[sample]);
-        deserialize_string: Text, |sample| visit_borrowed_str(SAMPLE_TEXTS[sample]);
-        deserialize_bytes: Bytes, |sample| visit_borrowed_bytes(&[0; 64][..SAMPLE_LENGTHS[sample]]);
-        deserialize_byte_buf: Bytes, |sample| visit_borrowed_bytes(&[0; 64][..SAMPLE_LENGTHS[sample]]);
+        deserialize_bool: Bool, |(sample, _)| visit_bool(sample == 1);
+        deserialize_u8: U8, |(_, number)| visit_u8(number);
+        deserialize_u16: U16, |(_, number)| visit_u16(number.into());
+        deserialize_u32: U32, |(_, number)| visit_u32(number.into());
+        deserialize_u64: U64, |(_, number)| visit_u64(number.into());
+        deserialize_u128: U128, |(_, number)| visit_u128(number.into());
+        deserialize_i8: I8, |(_, number)| visit_i8(number as i8);
+        deserialize_i16: I16, |(_, number)| visit_i16(number.into());
+        deserialize_i32: I32, |(_, number)| visit_i32(number.into());
+        deserialize_i64: I64, |(_, number)| visit_i64(number.into());
+        deserialize_i128: I128, |(_, number)| visit_i128(number.into());
+        deserialize_f32: F32, |(sample, _)| visit_f32(sample as f32);
+        deserialize_f64: F64, |(sample, _)| visit_f64(sample as f64);
+        deserialize_char: Char, |(sample, _)| visit_char(if sample == 0 { 'a' } else { '0' });
+        deserialize_str: Text, |(sample, _)| visit_borrowed_str(SAMPLE_TEXTS[sample]);
+        deserialize_string: Text, |(sample, _)| visit_borrowed_str(SAMPLE_TEXTS[sample]);
+        deserialize_bytes: Bytes, |(sample, _)| visit_borrowed_bytes(&[0; 64][..SAMPLE_LENGTHS[sample]]);
+        deserialize_byte_buf: Bytes, |(sample, _)| visit_borrowed_bytes(&[0; 64][..SAMPLE_LENGTHS[sample]]);
     }
 
-    // The format is not self-describing, so messages cannot use `deserialize_any`.
-    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Rejected> {
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Rejected> {
         // The position stays `Unvisited`, so its shape is unknown.
-        self.record_call(|recorded| matches!(recorded, Recorded::Unvisited), || Recorded::Unvisited)?;
-        Err(Rejected)
+        let (_, nesting) =
+            self.record_call(|recorded| matches!(recorded, Recorded::Unvisited), || Recorded::Unvisited)?;
+        // bincode is not self-describing, so only a JSON text can have such a value.
+        if nesting.is_json { visitor.visit_unit() } else { Err(Rejected::Sample) }
     }
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Rejected> {
@@ -332,12 +383,16 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
             return self.enter_type(|deserializer| deserializer.trace_struct(field_names, visitor));
         }
 
+        if self.nesting.pass.mode == Mode::Complete {
+            return visitor.visit_newtype_struct(self.record_json(field_names)?);
+        }
+
         // Visit the fields only to record them. The visitor is not expected to accept the samples.
         let pass = self.nesting.pass;
         let fields = self.record_fields(field_names, field_names.len())?;
         let _ = visitor.visit_seq(fields);
         pass.has_reached_opaque.set(true);
-        Err(Rejected)
+        Err(Rejected::Sample)
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -353,12 +408,13 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
     }
 
     fn is_human_readable(&self) -> bool {
-        false
+        self.nesting.is_json
     }
 }
 
 /// Sequential access to the fields of a value.
 struct Fields<'a> {
+    names: &'a mut Names,
     /// One position for each field that a pass has reached.
     positions: &'a mut Vec<Position>,
     next_index: usize,
@@ -381,7 +437,10 @@ impl<'de> SeqAccess<'de> for Fields<'_> {
         }
         let position = &mut self.positions[index];
 
+        // The flag stays set if the type panics.
+        position.has_failed = true;
         let value = seed.deserialize(self.nesting.deserializer(position));
+        position.has_failed = value.is_err();
         position.holds_opaque = value.is_err() && self.nesting.pass.has_reached_opaque.get();
         value.map(Some)
     }
@@ -391,23 +450,32 @@ impl<'de> SeqAccess<'de> for Fields<'_> {
     }
 }
 
-/// Presents the untraced fields of a struct to serde as a map. The map's keys are field indexes rather than
+/// Presents some fields of a struct to serde as a map. The map's keys are field indexes rather than
 /// field names, because serde's list of names includes aliases.
-struct RemainingFields<'a> {
+struct SelectedFields<'a> {
     fields: Fields<'a>,
+    indices: std::vec::IntoIter<usize>,
     /// Whether reading the value of a field has failed.
     has_failed: bool,
 }
 
-impl<'de> MapAccess<'de> for RemainingFields<'_> {
+impl<'de> MapAccess<'de> for SelectedFields<'_> {
     type Error = Rejected;
 
-    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Rejected> {
-        if self.fields.next_index >= self.fields.max_count {
-            return Ok(None);
+    fn next_key<K: Deserialize<'de>>(&mut self) -> Result<Option<K>, Rejected> {
+        if self.fields.nesting.pass.mode == Mode::Complete {
+            self.fields.names.group::<K>();
         }
-        let index = self.fields.next_index as u64;
-        seed.deserialize(index.into_deserializer()).map(Some)
+        self.next_key_seed(PhantomData)
+    }
+
+    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Rejected> {
+        let groups = &self.fields.names.groups;
+        let Some(index) = self.indices.find(|index| groups.is_empty() || *index < groups.len()) else {
+            return Ok(None);
+        };
+        self.fields.next_index = index;
+        seed.deserialize((index as u64).into_deserializer()).map(Some)
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Rejected> {
@@ -415,10 +483,14 @@ impl<'de> MapAccess<'de> for RemainingFields<'_> {
 
         // A struct with aliases has fewer fields than names. For an index beyond its fields, it calls
         // `deserialize_ignored_any`, which fails and leaves the position `Unvisited`. Such a position is no field,
-        // so it is removed, and its error is not a rejection.
-        let ignored_field = self.fields.positions.pop_if(|last| matches!(last.recorded, Recorded::Unvisited));
+        // so it is removed, and its error is not a rejection. The groups of names rule out such an index.
+        let may_be_ignored = self.fields.names.groups.is_empty();
+        let ignored_field = self
+            .fields
+            .positions
+            .pop_if(|last| may_be_ignored && matches!(last.recorded, Recorded::Unvisited));
         self.has_failed = value.is_err() && ignored_field.is_none();
-        value?.ok_or(Rejected)
+        value?.ok_or(Rejected::Sample)
     }
 }
 
@@ -458,8 +530,21 @@ impl<'de> MapAccess<'de> for SampleMap<'_> {
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Rejected> {
-        let entry = self.entry.as_mut().ok_or(Rejected)?;
-        entry.next_element_seed(seed)?.ok_or(Rejected)
+        let entry = self.entry.as_mut().ok_or(Rejected::Sample)?;
+        entry.next_element_seed(seed)?.ok_or(Rejected::Sample)
+    }
+
+    fn next_entry_seed<K: DeserializeSeed<'de>, V: DeserializeSeed<'de>>(
+        &mut self,
+        key_seed: K,
+        value_seed: V,
+    ) -> Result<Option<(K::Value, V::Value)>, Rejected> {
+        let Some(key) = self.next_key_seed(key_seed).transpose() else { return Ok(None) };
+        // Unlike the next element of a tuple, the value can be traced although the key was rejected.
+        let is_complete = self.entry.as_ref().is_some_and(|entry| entry.nesting.pass.mode == Mode::Complete);
+        let value =
+            if key.is_ok() || is_complete { self.next_value_seed(value_seed) } else { Err(Rejected::Sample) };
+        Ok(Some((key?, value?)))
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -475,6 +560,7 @@ impl<'de> MapAccess<'de> for SampleMap<'_> {
 struct SelectedBranch<'a> {
     index: usize,
     branch: &'a mut Branch,
+    names: &'a mut Names,
     nesting: Nesting<'a>,
 }
 
@@ -488,6 +574,13 @@ impl<'a> SelectedBranch<'a> {
 impl<'de> EnumAccess<'de> for SelectedBranch<'_> {
     type Error = Rejected;
     type Variant = Self;
+
+    fn variant<V: Deserialize<'de>>(self) -> Result<(V, Self), Rejected> {
+        if self.nesting.pass.mode == Mode::Complete {
+            self.names.group::<V>();
+        }
+        self.variant_seed(PhantomData)
+    }
 
     fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self), Rejected> {
         let index = U32Deserializer::<Rejected>::new(self.index as u32);

@@ -61,6 +61,38 @@ fn shared_values_survive_a_rolling_upgrade_and_a_rollback() {
     replicas.assert_all_messages_were_decoded();
 }
 
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn map_file_with_a_partly_traced_type_opens_after_an_upgrade_and_a_rollback() {
+    // A replica has files only if it is a voter.
+    let mut replicas = Replicas::with_voters();
+    let mut expected = json!({});
+    for (round, version) in [Version::Released, Version::Current, Version::Released].into_iter().enumerate() {
+        replicas.start(0, version);
+        assert_eq!(replicas.call(0, json!({ "command": "read_shared" }))["map"], expected);
+
+        let label = format!("write {round}");
+        replicas.call(0, json!({ "command": "write_shared", "label": label }));
+        expected[&label] = label.len().into();
+        replicas.leave(0);
+    }
+}
+
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn partly_traced_type_travels_in_both_directions() {
+    let mut replicas = Replicas::default();
+    replicas.start(0, Version::Released);
+    replicas.start(1, Version::Current);
+    replicas.wait_for_slots();
+
+    assert_eq!(replicas.call_all("send_entries"), [1, 1]);
+    replicas.wait_until("all entries have arrived", "read_inbox", |inboxes| {
+        inboxes.iter().all(|inbox| *inbox == json!([1, 2, 3, 4]))
+    });
+    replicas.assert_all_messages_were_decoded();
+}
+
 /// The ways to open the map `sessions`.
 #[derive(Clone, Copy, Debug)]
 enum Holder {

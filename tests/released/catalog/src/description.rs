@@ -12,7 +12,7 @@ pub(crate) fn lines(name: &str, shape: &Shape) -> Vec<String> {
 
 fn print(shape: &Shape, path: &str, lines: &mut Vec<String>) -> String {
     match shape {
-        Shape::Unknown => "unknown".to_owned(),
+        Shape::Unknown | Shape::Sealed(_) | Shape::Json(_) => "unknown".to_owned(),
         Shape::Scalar(scalar) => scalar.to_string(),
         Shape::Optional(inner) => format!("Option<{}>", print(inner, path, lines)),
         Shape::List(inner) => format!("[{}]", print(inner, path, lines)),

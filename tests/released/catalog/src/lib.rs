@@ -19,7 +19,9 @@ use std::fs;
 
 use data_encoding::HEXLOWER;
 use memberlist_protocol::link::Lane;
-use memberlist_protocol::wire::schema::{Schema, Shape};
+use memberlist_protocol::wire::schema::Shape;
+use memberlist_protocol::wire::schema::description::Description;
+use memberlist_protocol::wire::schema::trace::{Mode, trace};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -169,7 +171,7 @@ impl Entry {
         M: Serialize + DeserializeOwned,
         R: Serialize + DeserializeOwned,
     {
-        let schema = Schema::read(description).expect("the description is malformed");
+        let schema = Description::read(description).expect("the description is malformed").baseline;
         if kind != self.name {
             self.constant("kind", kind);
         }
@@ -180,7 +182,7 @@ impl Entry {
 
     /// Adds a part that is encoded like a message.
     pub fn value<T: Serialize + DeserializeOwned>(&mut self, part: &'static str) -> &mut Self {
-        self.binary::<T>(part, Shape::of::<T>())
+        self.binary::<T>(part, trace::<T>(Mode::Baseline))
     }
 
     /// Replaces the generated samples of a part. A part with a `Json` value needs this, because the description

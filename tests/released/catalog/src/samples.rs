@@ -23,7 +23,7 @@ pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
 /// Returns the number of samples that cover a shape.
 fn cases(shape: &Shape) -> usize {
     match shape {
-        Shape::Unknown | Shape::Scalar(_) => 1,
+        Shape::Unknown | Shape::Sealed(_) | Shape::Json(_) | Shape::Scalar(_) => 1,
         Shape::Optional(inner) => cases(inner) + 1,
         Shape::List(inner) => cases(inner),
         Shape::Fields(fields) => fields.iter().map(|(_, field)| cases(field)).max().unwrap_or(1),
@@ -42,7 +42,7 @@ impl Sample {
     fn add(&mut self, shape: &Shape, case: usize) {
         let mut case = case % cases(shape);
         match shape {
-            Shape::Unknown => {}
+            Shape::Unknown | Shape::Sealed(_) | Shape::Json(_) => {}
             Shape::Scalar(scalar) => self.add_scalar(*scalar),
             Shape::Optional(inner) if case == cases(inner) => self.bytes.push(0),
             // A present value starts like a list with one element.

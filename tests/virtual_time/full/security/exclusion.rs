@@ -37,6 +37,7 @@ const KINDS: usize = 7;
 
 #[derive(Debug, Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
+#[peer_message(kind = "exclusion.Note/1")]
 struct Note {
     from: usize,
     kind: Kind,

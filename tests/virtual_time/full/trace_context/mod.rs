@@ -37,6 +37,7 @@ struct Probe(String);
 /// A message without a response. The string is padding.
 #[derive(Clone, Default, Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
+#[peer_message(kind = "trace_context.Note/1")]
 struct Note(String);
 
 fn current_traceparent() -> Option<String> {

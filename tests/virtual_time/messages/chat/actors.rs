@@ -18,7 +18,7 @@ enum ToRoom {
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
-#[peer_message(json)]
+#[peer_message(json, kind = "actors.Line/1")]
 struct Line(String);
 
 struct Room {

@@ -220,6 +220,7 @@ fn serde_features_that_bincode_lacks_work_in_a_message_and_its_result() {
 fn attribute_is_compatible_with_wrappers_around_the_message_and_its_result() {
     #[derive(Message, PeerMessage, Serialize, Deserialize)]
     #[rtype(result = "Json<OldLot>")]
+    #[peer_message(kind = "paths.Wrapped/1")]
     struct Wrapped {
         amount: u32,
     }

@@ -23,7 +23,7 @@ pub struct Line {
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "u64")]
-#[peer_message(json)]
+#[peer_message(json, kind = "room.Post/1")]
 struct Post(String);
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]

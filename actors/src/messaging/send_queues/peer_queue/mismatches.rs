@@ -4,12 +4,13 @@
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::schema::Schema;
 use memberlist_protocol::wire::schema::compare::Mismatch;
+use memberlist_protocol::wire::schema::description::Description;
 
 use super::Link;
 use crate::messaging::send_queues::message::{LostMessage, MessageKind};
 use crate::messaging::send_queues::types::SentTypes;
 use crate::messaging::type_mismatches::Direction;
-use crate::public_types::message_type::{MessageType, refusal_reason};
+use crate::public_types::message_type::{MessageType, REMEDY, refusal_reason, refused_calls};
 use crate::runtime::{Core, LogLine, Subject, log, logs};
 
 impl Link {
@@ -17,7 +18,7 @@ impl Link {
     /// schema of that type. Incompatible types are logged once per KIND.
     pub(crate) fn record_served_type(&self, core: &Core, sent_types: &SentTypes, name: &str, served: &[u8]) {
         let Some(kind) = sent_types.kind(name) else { return };
-        let Ok(served) = Schema::read(served) else { return };
+        let Ok(served) = Description::read(served) else { return };
         if let Some(reason) = sent_types.why_messages_may_fail(name, &served) {
             self.mismatches.note_difference(&self.peer, kind, Direction::Outgoing, &reason);
         }
@@ -25,7 +26,7 @@ impl Link {
         let Some((sent, mismatch)) = sent_types.first_incompatible(name, &served) else { return };
         let is_new = self.lock().incompatible_kinds.insert(kind);
         if is_new {
-            log_mismatch(core, &self.peer, sent, &served, &mismatch);
+            log_mismatch(core, &self.peer, sent, served.schema(), &mismatch);
         }
     }
 
@@ -38,7 +39,7 @@ impl Link {
             return;
         }
 
-        let message_type = message.find_type.and_then(|find_type| find_type());
+        let message_type = message.find_type.map(|find_type| find_type());
         let type_name = message_type.map_or("bytes", |message_type| message_type.name());
         self.mismatches.report_undecodable(core, &self.peer, handler.kind, type_name);
     }
@@ -49,7 +50,7 @@ fn log_mismatch(core: &Core, peer: &NodeId, sent: &MessageType, served: &Schema,
     let Some(reason) = refusal_reason(mismatch) else { return };
     let kind = sent.kind();
     let subject = Subject::Messages(kind, peer.shared_name().clone());
-    let refused = if mismatch.message.is_some() { "messages" } else { "requests" };
+    let refused = refused_calls(mismatch);
 
     log!(
         core,
@@ -60,6 +61,6 @@ fn log_mismatch(core: &Core, peer: &NodeId, sent: &MessageType, served: &Schema,
         served = %logs::text(&served.name),
         peer = %logs::node(peer),
         why = %logs::text(reason),
-        "peer refuses {refused}; it serves an incompatible type under this KIND"
+        "peer refuses {refused}; it serves an incompatible type under this KIND; {REMEDY}"
     );
 }

@@ -9,12 +9,12 @@
 mod received;
 mod sent;
 
-pub(crate) use self::received::{LoggedMismatches, ReceivedTypes};
+pub(crate) use self::received::{Arrival, LoggedMismatches, ReceivedTypes};
 pub(crate) use self::sent::SentTypes;
 
 /// Maximum number of schemas that may be sent on one connection. A message type is counted once for each
 /// handler that it is sent to. Once this limit or [`MAX_SCHEMA_BYTES`] is reached, messages of new types are sent
-/// without a schema and are not type-checked.
+/// without a schema, and the peer refuses them.
 const MAX_SCHEMAS: usize = 4096;
 
 /// Maximum total size of the distinct schemas on one connection.

@@ -13,13 +13,14 @@ use memberlist_protocol::wire::WireError;
 use memberlist_protocol::wire::handler_name::{HandlerName, NameRoom};
 use memberlist_protocol::wire::link::TypeFrame;
 use memberlist_protocol::wire::message::MAX_KIND;
-use memberlist_protocol::wire::schema::Schema;
-use memberlist_protocol::wire::schema::compare::Mismatch;
+use memberlist_protocol::wire::schema::compare::{Difference, Mismatch};
+use memberlist_protocol::wire::schema::description::Description;
+use memberlist_protocol::wire::schema::{MAX_SCHEMA, Schema};
 
 use super::{MAX_SCHEMA_BYTES, MAX_SCHEMAS, OTHER_HANDLERS};
 use crate::messaging::type_mismatches::{Direction, TypeMismatches};
 use crate::public_types::Sender;
-use crate::public_types::message_type::{MessageType, list_changes, refusal_reason};
+use crate::public_types::message_type::{MessageType, REMEDY, list_changes, refusal_reason, refused_calls};
 use crate::runtime::logs::Subject;
 use crate::runtime::{Core, LogLine, log, logs};
 
@@ -74,15 +75,26 @@ struct HandlerTypes {
     current: usize,
 }
 
-/// The extent to which a handler can accept a peer's message type: not at all, for one-way messages only, or
-/// for requests too.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The messages of a peer's type that a handler accepts.
+#[derive(Clone, Debug, PartialEq, Eq)]
 enum Compatibility {
     Nothing,
-    /// The handler can accept one-way messages but not requests, because the peer expects an incompatible
-    /// result type.
-    Messages,
+    Some {
+        /// False if the peer expects an incompatible result type.
+        accepts_requests: bool,
+        /// See [`Mismatch::replaced`].
+        replaced: Arc<[Difference]>,
+    },
     All,
+}
+
+/// What the type check needs to know about a message.
+#[derive(Clone, Copy)]
+pub(crate) struct Arrival<'a> {
+    pub(crate) sender: &'a Sender,
+    pub(crate) name: HandlerName<'a>,
+    pub(crate) bytes: &'a [u8],
+    pub(crate) is_request: bool,
 }
 
 impl ReceivedTypes {
@@ -126,12 +138,16 @@ impl ReceivedTypes {
         Ok(schema)
     }
 
+    fn has_room_for_any_schema(&self) -> bool {
+        self.schema_count.get() < MAX_SCHEMAS && self.schema_bytes.get() + MAX_SCHEMA <= MAX_SCHEMA_BYTES
+    }
+
     fn clear_cache(&self) {
         self.compatible.borrow_mut().clear();
         self.last_compatible.set(None);
     }
 
-    /// Returns whether the handler `name`, which expects the type `served`, can accept a message from `sender`.
+    /// Returns whether a handler that expects the type `served` can accept a message.
     ///
     /// This also updates the caches. They are cleared whenever `registrations`, the node's count of handler
     /// registrations, has changed. A cache miss goes to [`check_and_cache`](Self::check_and_cache).
@@ -141,9 +157,8 @@ impl ReceivedTypes {
         core: &Core,
         logged: &LoggedMismatches,
         registrations: u64,
-        (sender, name): (&Sender, HandlerName<'_>),
+        message: Arrival<'_>,
         served: &MessageType,
-        is_request: bool,
     ) -> bool {
         let previous_registrations = self.registrations.replace(registrations);
         if previous_registrations != registrations {
@@ -151,11 +166,11 @@ impl ReceivedTypes {
             self.clear_cache();
         }
 
-        let handler = HandlerKey { served_type: served.id(), number: name.number };
+        let handler = HandlerKey { served_type: served.id(), number: message.name.number };
         if self.last_compatible.get() == Some(handler) {
             return true;
         }
-        self.check_and_cache(core, logged, (sender, name), served, is_request)
+        self.check_and_cache(core, logged, message, served)
     }
 
     /// Returns whether the handler accepts the message, after a miss in the one-entry cache `last_compatible`. Adds a
@@ -164,9 +179,8 @@ impl ReceivedTypes {
         &self,
         core: &Core,
         logged: &LoggedMismatches,
-        (sender, name): (&Sender, HandlerName<'_>),
+        Arrival { sender, name, bytes, is_request }: Arrival<'_>,
         served: &MessageType,
-        is_request: bool,
     ) -> bool {
         let handler = HandlerKey { served_type: served.id(), number: name.number };
         let mut compatible = self.compatible.borrow_mut();
@@ -186,7 +200,9 @@ impl ReceivedTypes {
 
         let is_accepted = match compatibility {
             Compatibility::All => true,
-            Compatibility::Messages => !is_request,
+            Compatibility::Some { accepts_requests, replaced } => {
+                (accepts_requests || !is_request) && !replaced.iter().any(|field| field.affects(bytes))
+            }
             Compatibility::Nothing => false,
         };
         if !is_accepted && let Some(peer) = sender.id() {
@@ -196,8 +212,7 @@ impl ReceivedTypes {
     }
 
     /// Compares the handler's message type with the schema that the peer most recently sent for that handler.
-    /// The result states whether the handler can accept one-way messages, and whether it can also accept
-    /// requests. It is stored with the schema, so that the same two types are not compared again.
+    /// The result is stored with the schema, so that the same two types are not compared again.
     fn compatibility(
         &self,
         core: &Core,
@@ -216,18 +231,34 @@ impl ReceivedTypes {
         let entry_name = if uses_own_entry { name } else { HandlerName { number: OTHER_HANDLERS, ..name } };
         let wire_name = entry_name.write(&mut key_buffer);
 
-        // A message without a schema is not checked.
-        let Some(handler) = handlers.get_mut(wire_name) else { return Compatibility::All };
-        let Some(sent) = handler.types.get_mut(handler.current) else { return Compatibility::All };
-        if let Some((compared_type, compatibility)) = sent.last_comparison
-            && compared_type == served.id()
+        let sent = handlers.get_mut(wire_name).and_then(|handler| handler.types.get_mut(handler.current));
+        let Some(sent) = sent else { return self.compatibility_without_schema(core, served) };
+        if let Some((compared_type, compatibility)) = &sent.last_comparison
+            && *compared_type == served.id()
         {
-            return compatibility;
+            return compatibility.clone();
         }
 
         let compatibility = self.compare(core, logged, sender, wire_name, &sent.schema, served);
-        sent.last_comparison = Some((served.id(), compatibility));
+        sent.last_comparison = Some((served.id(), compatibility.clone()));
         compatibility
+    }
+
+    /// A peer sends no schema for the library's own raw messages, and for any type that exceeds the connection's limits.
+    fn compatibility_without_schema(&self, core: &Core, served: &MessageType) -> Compatibility {
+        if self.has_room_for_any_schema() {
+            return Compatibility::All;
+        }
+        log!(
+            core,
+            LogLine::TypesDiffer,
+            warn,
+            kind = served.kind(),
+            max_types = MAX_SCHEMAS,
+            max_bytes = MAX_SCHEMA_BYTES,
+            "refusing messages whose type cannot be checked; the peer sends too many or too large types"
+        );
+        Compatibility::Nothing
     }
 
     /// Compares the peer's encoded `schema` with the type of the handler `name`. Records and logs the differences.
@@ -243,12 +274,11 @@ impl ReceivedTypes {
         if schema == served.description() {
             return Compatibility::All;
         }
-        // Accept a schema that cannot be parsed, because it may come from a newer version.
-        let Ok(sent) = Schema::read(schema) else { return Compatibility::All };
+        let Ok(sent) = Description::read(schema) else { return Compatibility::Nothing };
 
         // This first comparison is only for reports, and also covers differences that fail only some values.
         // `send_mismatches` then sends the served schema to the peer, so that the peer can name the field.
-        if let Some(reason) = served.why_messages_may_fail(&sent, served.schema()) {
+        if let Some(reason) = served.why_messages_may_fail(&sent, served.parsed()) {
             self.unreported_mismatches.borrow_mut().push((name.into(), served.clone()));
             if let Some(peer) = sender.id() {
                 logged.recent.note_difference(peer, served.kind(), Direction::Incoming, &reason);
@@ -256,13 +286,15 @@ impl ReceivedTypes {
         }
 
         // This second comparison alone decides what the handler accepts.
-        let mismatch = served.compare(&sent, served.schema());
-        logged.log_once(core, sender, &sent, served, &mismatch);
+        let mismatch = served.compare(&sent, served.parsed());
+        logged.log_once(core, sender, sent.schema(), served, &mismatch);
 
         match (mismatch.message, mismatch.result) {
             (Some(_), _) => Compatibility::Nothing,
-            (None, Some(_)) => Compatibility::Messages,
-            (None, None) => Compatibility::All,
+            (None, None) if mismatch.replaced.is_empty() => Compatibility::All,
+            (None, result) => {
+                Compatibility::Some { accepts_requests: result.is_none(), replaced: mismatch.replaced.into() }
+            }
         }
     }
 
@@ -307,8 +339,8 @@ fn log_mismatch(core: &Core, peer: &NodeId, sent: &Schema, served: &MessageType,
             %sent,
             from,
             why = %logs::text(reason),
-            "refusing {} from a peer that uses an incompatible type under this KIND",
-            if mismatch.message.is_some() { "messages" } else { "requests" },
+            "refusing {} from a peer that uses an incompatible type under this KIND; {REMEDY}",
+            refused_calls(mismatch),
         ),
         None => log!(
             core,
@@ -378,8 +410,10 @@ mod tests {
     fn described_types_are_limited_and_a_peer_may_switch_between_them() {
         let types = ReceivedTypes::default();
         for number in 0..MAX_SCHEMAS {
+            assert!(types.has_room_for_any_schema());
             types.describe(&number.to_string(), b"one").unwrap();
         }
+        assert!(!types.has_room_for_any_schema());
         assert_eq!(types.describe("7", b"another"), Err(WireError::TooLong));
         assert_eq!(types.describe("new", b"one"), Err(WireError::TooLong));
         for _ in 0..MAX_SCHEMAS {
@@ -397,8 +431,10 @@ mod tests {
         let types = ReceivedTypes::default();
         let schema = |first: u8| [&[first][..], &[0; 8191]].concat();
         for first in 0..32 {
+            assert!(types.has_room_for_any_schema());
             types.describe("a", &schema(first)).unwrap();
         }
+        assert!(!types.has_room_for_any_schema());
         assert_eq!(types.describe("a", &schema(32)), Err(WireError::TooLong));
     }
 }

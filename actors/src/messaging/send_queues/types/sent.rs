@@ -9,12 +9,12 @@ use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::wire::handler_name::{ADDRESS_NUMBERS, HandlerName};
 use memberlist_protocol::wire::link::TypeFrame;
 use memberlist_protocol::wire::message::MAX_KIND;
-use memberlist_protocol::wire::schema::Schema;
 use memberlist_protocol::wire::schema::compare::Mismatch;
+use memberlist_protocol::wire::schema::description::Description;
 
 use super::{MAX_SCHEMA_BYTES, MAX_SCHEMAS, MAX_SEPARATE_HANDLERS, OTHER_HANDLERS};
 use crate::messaging::send_queues::message::{MessageKind, OutboundMessage};
-use crate::public_types::message_type::{FindType, MessageType};
+use crate::public_types::message_type::{FindType, MessageType, refusal_reason};
 
 /// The message types whose schemas have been sent to the peer on one connection.
 #[derive(Default)]
@@ -88,9 +88,9 @@ impl SentTypes {
         if self.is_current_type(key) {
             return;
         }
-        let Some(message_type) = find_type() else { return };
+        let message_type = find_type();
         if !self.try_reserve(key, &message_type) {
-            // The message is sent without its schema.
+            // The message is sent without its schema, so the peer refuses it.
             return;
         }
 
@@ -161,16 +161,20 @@ impl SentTypes {
 
     /// Compares the message types sent to `name` with `served`, the schema that the peer's handler
     /// expects. Returns the first incompatible type and a description of the mismatch.
-    pub(crate) fn first_incompatible(&self, name: &str, served: &Schema) -> Option<(&MessageType, Mismatch)> {
+    pub(crate) fn first_incompatible(
+        &self,
+        name: &str,
+        served: &Description,
+    ) -> Option<(&MessageType, Mismatch)> {
         self.sent_to(name).find_map(|sent| {
-            let mismatch = sent.compare(sent.schema(), served);
-            let is_incompatible = mismatch.message.is_some() || mismatch.result.is_some();
+            let mismatch = sent.compare(sent.parsed(), served);
+            let is_incompatible = refusal_reason(&mismatch).is_some();
             is_incompatible.then_some((sent, mismatch))
         })
     }
 
     /// Describes why the handler `name`, which expects `served`, may refuse the messages that are sent to it.
-    pub(crate) fn why_messages_may_fail(&self, name: &str, served: &Schema) -> Option<String> {
-        self.sent_to(name).find_map(|sent| sent.why_messages_may_fail(sent.schema(), served))
+    pub(crate) fn why_messages_may_fail(&self, name: &str, served: &Description) -> Option<String> {
+        self.sent_to(name).find_map(|sent| sent.why_messages_may_fail(sent.parsed(), served))
     }
 }

@@ -199,6 +199,11 @@ impl Store {
         Ok(())
     }
 
+    /// Returns whether committing `state` would leave the key's text unchanged.
+    pub(crate) fn has_saved(&self, slot: Slot, key: &Arc<str>, state: &State<'_>) -> bool {
+        self.stored(slot).copy.entries().get(key).is_some_and(|stored| state.is_saved_as(stored))
+    }
+
     /// Deletes a state that has no actor. Takes the `responses` that must wait for the backup.
     pub(crate) fn delete(&mut self, slot: Slot, key: &Arc<str>, responses: &mut Responses, now: Instant) {
         if self.contains(slot, key) {

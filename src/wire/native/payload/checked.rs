@@ -1,10 +1,15 @@
-//! A serializer wrapper that rejects skipped fields, because bincode could not decode the result.
+//! A serializer wrapper that rejects what its format could not read back, and [notes](features) what a reader might
+//! misread.
 //!
-//! Bincode writes fields in order without names, and ignores serde's `skip_field` call. With
-//! `skip_serializing_if`, the decoder would therefore misread the next field as the skipped field. This
-//! wrapper turns `skip_field` into an error and forwards all other calls.
+//! - bincode writes fields in order without names, and ignores serde's `skip_field` call. With
+//!   `skip_serializing_if`, the decoder would therefore misread the next field as the skipped field.
+//! - The bincode decoder limits nesting. Counting the levels here tells the sender of a deeper value the cause.
+//! - serde_json writes `null` for a NaN or infinite float.
 //!
-//! It also counts nesting levels as the decoder does, so that the sender of a value that is too deep learns the cause.
+//! A wrapped value wraps its serializer, and a wrapped serializer wraps each nested value.
+
+use std::any::type_name;
+use std::fmt::Display;
 
 use serde::ser::{
     Error, Serialize, SerializeMap, SerializeSeq, SerializeStruct, SerializeStructVariant, SerializeTuple,
@@ -12,38 +17,75 @@ use serde::ser::{
 };
 
 use super::bounds::{MAX_DEPTH, TOO_DEEP};
+use super::features::{self, Feature};
 
-/// Wraps a value or serializer so that skipping a field is an error.
-pub(super) struct AllFields<T> {
+/// Wraps a value that is written as JSON if `IS_JSON` is true, and otherwise with bincode.
+#[derive(Debug)]
+pub struct Checked<T, const IS_JSON: bool> {
     inner: T,
-    /// The number of further nesting levels that the decoder accepts.
+    /// The number of further nesting levels that the bincode decoder accepts.
     levels: u8,
+    /// Whether the value is the content of a `Some`.
+    is_in_some: bool,
+    /// The name of the type that is being written.
+    owner: &'static str,
 }
 
-impl<T> AllFields<T> {
-    pub(super) fn new(inner: T) -> Self {
-        Self { inner, levels: MAX_DEPTH }
+impl<T, const IS_JSON: bool> Checked<T, IS_JSON> {
+    /// Wraps a value.
+    pub fn new(value: T) -> Self {
+        Self::nested(value, MAX_DEPTH)
+    }
+
+    #[inline]
+    fn nested(inner: T, levels: u8) -> Self {
+        Self { inner, levels, is_in_some: false, owner: "" }
     }
 
     /// Returns the levels that are left for a value nested in this one. Fails if this one is already too
     /// deep.
     #[inline]
     fn descend<E: Error>(&self) -> Result<u8, E> {
-        self.levels.checked_sub(1).ok_or_else(|| E::custom(TOO_DEEP))
+        if IS_JSON { Ok(self.levels) } else { self.levels.checked_sub(1).ok_or_else(|| E::custom(TOO_DEEP)) }
+    }
+
+    #[inline]
+    fn check_float<E: Error>(is_finite: bool) -> Result<(), E> {
+        if IS_JSON && !is_finite {
+            return Err(E::custom("a float is NaN or infinite; use an `Option` for missing numbers"));
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn note(&self, feature: Feature) {
+        features::note::<IS_JSON>(self.owner, feature);
+    }
+
+    /// Called for each value that JSON writes as `null`.
+    #[inline]
+    fn note_null(&self) {
+        if IS_JSON && self.is_in_some {
+            self.note(Feature::NullInSome);
+        }
     }
 }
 
-impl<T: Serialize + ?Sized> Serialize for AllFields<&T> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.inner.serialize(AllFields { inner: serializer, levels: self.levels })
+impl<T: Serialize + ?Sized, const IS_JSON: bool> Serialize for Checked<&T, IS_JSON> {
+    #[inline]
+    fn serialize<S: Serializer>(&self, inner: S) -> Result<S::Ok, S::Error> {
+        let Self { levels, is_in_some, .. } = *self;
+        self.inner.serialize(Checked::<S, IS_JSON> { inner, levels, is_in_some, owner: type_name::<T>() })
     }
 }
 
-/// Generates serializer methods that call the same method of the inner serializer.
+/// Generates serializer methods that run a check, if any, and then call the same method of the inner serializer.
 macro_rules! forward {
-    ($($method:ident($($value:ident: $type:ty),*))*) => {
-        $(fn $method(self, $($value: $type),*) -> Result<S::Ok, S::Error> {
-            self.inner.$method($($value),*)
+    ($self:ident; $($method:ident($($value:ident: $type:ty),*) $($check:block)?)*) => {
+        $(#[inline]
+        fn $method($self, $($value: $type),*) -> Result<S::Ok, S::Error> {
+            $($check)?
+            $self.inner.$method($($value),*)
         })*
     };
 }
@@ -51,27 +93,25 @@ macro_rules! forward {
 /// Generates serializer methods that begin a value with elements or fields. Each method uses up one nesting
 /// level, and wraps the serializer for the value's content.
 macro_rules! forward_compound {
-    ($($method:ident($($value:ident: $type:ty),*) -> $compound:ident;)*) => {
-        $(fn $method(self, $($value: $type),*) -> Result<Self::$compound, S::Error> {
+    ($($method:ident($($value:ident: $type:ty),*) -> $compound:ident $(, noting $feature:expr)?;)*) => {
+        $(type $compound = Checked<S::$compound, IS_JSON>;
+
+        #[inline]
+        fn $method(self, $($value: $type),*) -> Result<Self::$compound, S::Error> {
+            $(if let Some(feature) = $feature { self.note(feature); })?
             let levels = self.descend()?;
             let inner = self.inner.$method($($value),*)?;
-            Ok(AllFields { inner, levels })
+            Ok(Checked { inner, levels, is_in_some: false, owner: self.owner })
         })*
     };
 }
 
-impl<S: Serializer> Serializer for AllFields<S> {
+impl<S: Serializer, const IS_JSON: bool> Serializer for Checked<S, IS_JSON> {
     type Ok = S::Ok;
     type Error = S::Error;
-    type SerializeSeq = AllFields<S::SerializeSeq>;
-    type SerializeTuple = AllFields<S::SerializeTuple>;
-    type SerializeTupleStruct = AllFields<S::SerializeTupleStruct>;
-    type SerializeTupleVariant = AllFields<S::SerializeTupleVariant>;
-    type SerializeMap = AllFields<S::SerializeMap>;
-    type SerializeStruct = AllFields<S::SerializeStruct>;
-    type SerializeStructVariant = AllFields<S::SerializeStructVariant>;
 
     forward! {
+        self;
         serialize_bool(value: bool)
         serialize_i8(value: i8)
         serialize_i16(value: i16)
@@ -83,34 +123,32 @@ impl<S: Serializer> Serializer for AllFields<S> {
         serialize_u32(value: u32)
         serialize_u64(value: u64)
         serialize_u128(value: u128)
-        serialize_f32(value: f32)
-        serialize_f64(value: f64)
+        serialize_f32(value: f32) { Self::check_float(value.is_finite())? }
+        serialize_f64(value: f64) { Self::check_float(value.is_finite())? }
         serialize_char(value: char)
         serialize_str(value: &str)
         serialize_bytes(value: &[u8])
-        serialize_unit()
-        serialize_unit_struct(name: &'static str)
+        serialize_unit() { self.note_null() }
+        serialize_unit_struct(name: &'static str) { self.note_null() }
+        // The decoder counts a level for every option and enum, even if it is empty.
+        serialize_none() {
+            self.note_null();
+            self.descend()?;
+        }
+        serialize_unit_variant(name: &'static str, index: u32, variant: &'static str) {
+            self.note(Feature::Variant(variant));
+            self.descend()?;
+        }
     }
 
-    // The decoder counts a level for every option and enum, even if it is empty.
-    fn serialize_none(self) -> Result<S::Ok, S::Error> {
-        self.descend()?;
-        self.inner.serialize_none()
-    }
-
-    fn serialize_unit_variant(
-        self,
-        name: &'static str,
-        index: u32,
-        variant: &'static str,
-    ) -> Result<S::Ok, S::Error> {
-        self.descend()?;
-        self.inner.serialize_unit_variant(name, index, variant)
+    fn collect_str<T: Display + ?Sized>(self, value: &T) -> Result<S::Ok, S::Error> {
+        self.inner.collect_str(value)
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<S::Ok, S::Error> {
-        let levels = self.descend()?;
-        self.inner.serialize_some(&AllFields { inner: value, levels })
+        self.note(Feature::Content);
+        let content = Checked::<_, IS_JSON> { is_in_some: true, ..Checked::nested(value, self.descend()?) };
+        self.inner.serialize_some(&content)
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(
@@ -118,8 +156,9 @@ impl<S: Serializer> Serializer for AllFields<S> {
         name: &'static str,
         value: &T,
     ) -> Result<S::Ok, S::Error> {
-        let levels = self.descend()?;
-        self.inner.serialize_newtype_struct(name, &AllFields { inner: value, levels })
+        let content =
+            Checked::<_, IS_JSON> { is_in_some: self.is_in_some, ..Checked::nested(value, self.descend()?) };
+        self.inner.serialize_newtype_struct(name, &content)
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
@@ -129,20 +168,21 @@ impl<S: Serializer> Serializer for AllFields<S> {
         variant: &'static str,
         value: &T,
     ) -> Result<S::Ok, S::Error> {
-        let levels = self.descend()?;
-        self.inner.serialize_newtype_variant(name, index, variant, &AllFields { inner: value, levels })
+        self.note(Feature::Variant(variant));
+        let content = Checked::<_, IS_JSON>::nested(value, self.descend()?);
+        self.inner.serialize_newtype_variant(name, index, variant, &content)
     }
 
     forward_compound! {
-        serialize_seq(len: Option<usize>) -> SerializeSeq;
+        serialize_seq(len: Option<usize>) -> SerializeSeq, noting content_of(len);
         serialize_tuple(len: usize) -> SerializeTuple;
         serialize_tuple_struct(name: &'static str, len: usize) -> SerializeTupleStruct;
         serialize_tuple_variant(name: &'static str, index: u32, variant: &'static str, len: usize)
-            -> SerializeTupleVariant;
-        serialize_map(len: Option<usize>) -> SerializeMap;
+            -> SerializeTupleVariant, noting Some(Feature::Variant(variant));
+        serialize_map(len: Option<usize>) -> SerializeMap, noting content_of(len);
         serialize_struct(name: &'static str, len: usize) -> SerializeStruct;
         serialize_struct_variant(name: &'static str, index: u32, variant: &'static str, len: usize)
-            -> SerializeStructVariant;
+            -> SerializeStructVariant, noting Some(Feature::Variant(variant));
     }
 
     fn is_human_readable(&self) -> bool {
@@ -153,12 +193,12 @@ impl<S: Serializer> Serializer for AllFields<S> {
 /// Implements the serde traits for content without field names, by wrapping each element.
 macro_rules! impl_unnamed_elements {
     ($($kind:ident: $($method:ident)*;)*) => {
-        $(impl<S: $kind> $kind for AllFields<S> {
+        $(impl<S: $kind, const IS_JSON: bool> $kind for Checked<S, IS_JSON> {
             type Ok = S::Ok;
             type Error = S::Error;
 
             $(fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), S::Error> {
-                self.inner.$method(&AllFields { inner: value, levels: self.levels })
+                self.inner.$method(&Checked::<_, IS_JSON>::nested(value, self.levels))
             })*
 
             fn end(self) -> Result<S::Ok, S::Error> {
@@ -176,19 +216,26 @@ impl_unnamed_elements! {
     SerializeMap: serialize_key serialize_value;
 }
 
-/// Implements the serde traits for named fields, by wrapping each field and rejecting skipped fields.
+/// Implements the serde traits for named fields, by wrapping each field.
 macro_rules! impl_named_fields {
     ($($kind:ident)*) => {
-        $(impl<S: $kind> $kind for AllFields<S> {
+        $(impl<S: $kind, const IS_JSON: bool> $kind for Checked<S, IS_JSON> {
             type Ok = S::Ok;
             type Error = S::Error;
 
             fn serialize_field<T: Serialize + ?Sized>(&mut self, name: &'static str, value: &T) -> Result<(), S::Error> {
-                self.inner.serialize_field(name, &AllFields { inner: value, levels: self.levels })
+                if IS_JSON {
+                    self.note(Feature::Field(name));
+                }
+                self.inner.serialize_field(name, &Checked::<_, IS_JSON>::nested(value, self.levels))
             }
 
             fn skip_field(&mut self, name: &'static str) -> Result<(), S::Error> {
-                Err(skipped_field_error(name))
+                if !IS_JSON {
+                    return Err(skipped_field_error(name));
+                }
+                self.note(Feature::Omitted(name));
+                Ok(())
             }
 
             fn end(self) -> Result<S::Ok, S::Error> {
@@ -199,6 +246,11 @@ macro_rules! impl_named_fields {
 }
 
 impl_named_fields! { SerializeStruct SerializeStructVariant }
+
+#[inline]
+fn content_of(len: Option<usize>) -> Option<Feature> {
+    (len != Some(0)).then_some(Feature::Content)
+}
 
 #[cold]
 fn skipped_field_error<E: Error>(field: &str) -> E {
