@@ -174,6 +174,7 @@ stage_nightly-campaigns() {
     some_tests "${release_tests[@]}" --test virtual_time -- --skip ten_nodes_merge_within_30s
     some_tests "${release_tests[@]}" --test virtual_time partitions:: -- --ignored
     some_tests cargo test "${optimized[@]}" --test full sessions::half_year
+    some_tests cargo test "${optimized[@]}" --test full changed_types:: -- --ignored
 }
 
 stage_nightly-pairs() { some_tests cargo test "${optimized[@]}" --test admin -- fault_pairs:: incidents::; }

@@ -187,6 +187,11 @@ impl Wire {
         self == Self::Native && versions.protocol.max < BASELINE_VERSION
     }
 
+    /// Returns whether a member that advertises `versions` runs 0.1.7.
+    pub fn is_baseline(self, versions: Versions) -> bool {
+        self == Self::Native && versions.protocol.max == BASELINE_VERSION
+    }
+
     /// Creates the ID of a starting node. If the format supports instances, the ID includes a random
     /// [instance ID](Self::has_instances).
     pub fn identify(self, name: impl Into<Name>, rng: &mut impl Rng) -> NodeId {

@@ -62,7 +62,7 @@ fn add_shared_values(catalog: &mut Catalog) {
 
     // A peer fetches the schema of a change by its tagged kind.
     let change_type = MessageType::of::<Change<Votes>>();
-    let tagged_kind = change_type.tagged_kind();
+    let tagged_kind = &*change_type.form(false).tagged_kind;
     // The schema's own name is the path of the type, which comparisons ignore.
     let schema = Schema { name: "Votes".into(), ..change_type.parsed().baseline.clone() }.to_bytes();
     catalog.entry(DESCRIBE).bytes("request", tagged_kind.as_bytes()).bytes("response", &schema);

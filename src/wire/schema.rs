@@ -71,7 +71,7 @@ pub enum Shape {
     /// An enum: a variant index followed by the variant's fields.
     Variants(Vec<(Label, Self)>),
     /// A part that is not spelled out, and matches only the same number. The number is the digest of a part that is
-    /// too deep, the distance to the enclosing type in a recursion, or that of [`Shape::HIDDEN`].
+    /// too deep, a reference to another occurrence of the type, or that of [`Shape::HIDDEN`].
     Sealed(u32),
     /// The bytes of a JSON text, with the shape of the type that it encodes.
     Json(Box<Self>),

@@ -184,9 +184,17 @@ impl NodeShared {
     }
 
     /// Returns the KIND under which a cast or a broadcast travels, which is tagged with the fingerprint of its type.
-    pub(crate) fn wire_kind<'a>(&self, message_type: &'a MessageType) -> Result<&'a str, SendError> {
+    /// `peer` is the only recipient, if there is just one.
+    pub(crate) fn wire_kind<'a>(
+        &self,
+        message_type: &'a MessageType,
+        peer: Option<&NodeId>,
+    ) -> Result<&'a str, SendError> {
         self.check_kind(message_type.kind())?;
-        Ok(message_type.tagged_kind())
+        let [current, baseline] =
+            [false, true].map(|is_baseline| &*message_type.form(is_baseline).tagged_kind);
+        // 0.1.7 would have to ask for the description of any other fingerprint, which fails if this node is leaving.
+        Ok(if current != baseline && self.core.runs_baseline(peer) { baseline } else { current })
     }
 
     /// Returns the maximum size of a user message, in bytes. HashiCorp's memberlist silently drops messages

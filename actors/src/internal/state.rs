@@ -103,6 +103,6 @@ pub fn is_certificate_invalid(cluster: &Cluster) -> bool {
 }
 
 /// Returns the description that 0.1.7 gives a type.
-pub fn baseline_description(message_type: &crate::MessageType) -> Vec<u8> {
-    message_type.parsed().baseline.to_bytes()
+pub fn baseline_description(message_type: &crate::MessageType) -> &[u8] {
+    &message_type.form(true).encoded
 }

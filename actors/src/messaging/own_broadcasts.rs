@@ -123,7 +123,7 @@ impl MessagingContext {
         bytes: Bytes,
         when_alone: WhenAlone,
     ) -> Result<BroadcastSent, SendError> {
-        let wire_kind = self.shared.wire_kind(message_type)?;
+        let wire_kind = self.shared.wire_kind(message_type, None)?;
         self.queue_broadcast(wire_kind.to_owned().into(), Broadcast::new(bytes), when_alone)
     }
 

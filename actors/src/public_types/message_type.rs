@@ -16,10 +16,9 @@ use memberlist_protocol::wire::schema::description::Description;
 use memberlist_protocol::wire::schema::trace::{Mode, trace};
 use memberlist_protocol::wire::schema::{Schema, Shape};
 use memberlist_protocol::wire::tagged_kind;
-use serde::de::DeserializeOwned;
 
 use crate::public_types::json::Json;
-use crate::public_types::json::fields::watch_ignored_fields;
+use crate::public_types::json::fields::unknown_fields;
 use crate::public_types::peer_message::PeerMessage;
 
 /// What to do about any incompatible change of a message type.
@@ -60,9 +59,9 @@ const MAX_LISTED_CHANGES: usize = 5;
 /// |---|---|
 /// | Fields or variants are reordered. | Rejected |
 /// | A field is added or removed, becomes optional or required, or changes its type. | Rejected |
-/// | An enum gets a new last variant, or a variant at the end of the message gets a new last field. | Accepted, except for messages that use the new variant or field |
+/// | An enum gets a new last variant, or a variant at the end of a message without recursion gets a new last field. | Accepted, except for messages that use the new variant or field |
 /// | A field or a variant is renamed or replaced. | Rejected, unless `#[serde(rename)]` or `#[serde(alias)]` keeps its earlier name |
-/// | An integer of 16 bits or more changes its width. | Accepted with a warning, except for values that do not fit |
+/// | An integer of 16 bits or more changes its width, or a string becomes bytes. | Accepted with a warning, except for values that do not fit |
 /// | The type is renamed, or a newtype around a field is added or removed. | Accepted |
 ///
 /// A description has at most 8 KiB, which is about 500 fields. Of a larger type, the deepest parts must not change.
@@ -85,9 +84,10 @@ const MAX_LISTED_CHANGES: usize = 5;
 /// fails with `AskError::Reply` after the handler has run. For one-way messages, the result type is ignored.
 ///
 /// # Changes that no check can detect
-/// - A hand-written `Serialize` or `Deserialize` changes its meaning.
-/// - Unnamed fields change: two of one type exchange their meaning, or one changes after a field that validates its
-///   value with a format of your own, as in `(Sku, u32)`. Named fields are safe from both.
+/// - `Serialize` and `Deserialize` give the same bytes different meanings, as hand-written code, a one-sided `rename`
+///   or two untagged variants that look alike can.
+/// - Two unnamed fields of one type exchange their meaning, or anything changes in a tuple after an element that
+///   validates a format of its own, as in `(Sku, Line)`. A struct with named fields is safe from both.
 /// - A new JSON field matters to a release that ignores it. Inside `tag`, `untagged` or `flatten`, a renamed field
 ///   looks like a new one if the receiver has `skip_serializing_if` on it, or wraps the type in `Json` itself.
 #[derive(Clone)]
@@ -99,45 +99,56 @@ struct TypeDescription {
     kind: &'static str,
     name: &'static str,
     description: Description,
-    encoded: Vec<u8>,
+    current: Form,
+    baseline: Form,
     /// See [`PeerMessage::IS_ENVELOPE`].
     is_envelope: bool,
     is_json: bool,
     derived_in: Option<&'static str>,
-    /// See [`MessageType::tagged_kind`].
-    tagged_kind: String,
-    /// Returns whether decoding a message ignores a field of a JSON text.
-    ignores_fields: fn(&[u8]) -> bool,
+    /// Returns the fields of a JSON message that this type ignores.
+    unknown_fields: fn(&[u8]) -> Vec<String>,
+}
+
+/// How a type is described to peers of one version.
+pub(crate) struct Form {
+    pub(crate) encoded: Vec<u8>,
+    /// The `KIND`, followed by a fingerprint of the type's fields.
+    pub(crate) tagged_kind: String,
+}
+
+impl Form {
+    /// Also returns the description as a peer decodes it.
+    fn new(kind: &str, traced: Description) -> (Self, Description) {
+        let encoded = traced.to_bytes();
+        let decoded = Description::read(&encoded).unwrap_or(traced);
+        (Self { encoded, tagged_kind: tagged_kind::tag(kind, &decoded.schema().message) }, decoded)
+    }
 }
 
 impl TypeDescription {
     fn of<M: PeerMessage>() -> Self {
-        if M::IS_JSON {
-            Self::encoded_as::<M, Json<M>, Json<M::Result>>()
-        } else {
-            Self::encoded_as::<M, M, M::Result>()
-        }
-    }
-
-    /// Describes a message that travels as a `T`, with a result that travels as an `R`.
-    fn encoded_as<M: PeerMessage, T: DeserializeOwned, R: DeserializeOwned>() -> Self {
         let name = type_name::<M>();
-        let traced = Description::of::<T, R>(name);
+        let traced = if M::IS_JSON {
+            Description::of::<Json<M>, Json<M::Result>>(name)
+        } else {
+            Description::of::<M, M::Result>(name)
+        };
+        let (baseline, in_baseline) = Form::new(M::KIND, traced.in_baseline());
+        let (current, mut description) = Form::new(M::KIND, traced);
+        // The current form may have had no room for all of the baseline schema.
+        description.baseline = in_baseline.baseline;
 
-        // Decode the description again, so that it is identical to what a peer sees.
-        let encoded = traced.to_bytes();
-        let description = Description::read(&encoded).unwrap_or(traced);
         Self {
             id: TypeId::of::<M>(),
             kind: M::KIND,
             name,
-            tagged_kind: tagged_kind::tag(M::KIND, &description.schema().message),
             description,
-            encoded,
+            current,
+            baseline,
             is_envelope: M::IS_ENVELOPE,
             is_json: M::IS_JSON,
             derived_in: M::DERIVED_IN,
-            ignores_fields: |bytes| watch_ignored_fields::<T>(bytes).1,
+            unknown_fields: if M::IS_JSON { unknown_fields::<Json<M>> } else { |_| Vec::new() },
         }
     }
 }
@@ -170,17 +181,18 @@ impl MessageType {
         entry.or_insert(described).clone()
     }
 
-    /// Looks up a previously described type by its [tagged KIND](Self::tagged_kind), which is its `KIND`
-    /// followed by a fingerprint of its fields.
+    /// Looks up a previously described type by one of its [tagged KINDs](Form::tagged_kind).
     pub(crate) fn with_tagged_kind(tagged: &[u8]) -> Option<Self> {
         let cache = lock_cache();
-        let mut types = cache.as_ref()?.values();
-        types.find(|cached| cached.tagged_kind().as_bytes() == tagged).cloned()
+        let find = |is_baseline| {
+            cache.as_ref()?.values().find(|cached| cached.form(is_baseline).tagged_kind.as_bytes() == tagged)
+        };
+        find(false).or_else(|| find(true)).cloned()
     }
 
-    /// Returns the type's `KIND` followed by a fingerprint of the type's fields.
-    pub(crate) fn tagged_kind(&self) -> &str {
-        &self.0.tagged_kind
+    /// Returns how the type is described to 0.1.7 if `is_baseline` is true, and otherwise to this version.
+    pub(crate) fn form(&self, is_baseline: bool) -> &Form {
+        if is_baseline { &self.0.baseline } else { &self.0.current }
     }
 
     /// Fails if this process has described another type with the same derived `KIND`. The derive macro cannot see a
@@ -225,7 +237,7 @@ impl MessageType {
     /// Store or send the description with encoded values, so that a later release can
     /// [check](Self::check_written_as) compatibility before decoding.
     pub fn description(&self) -> &[u8] {
-        &self.0.encoded
+        &self.0.current.encoded
     }
 
     /// Checks that values encoded from another type can be safely decoded as this type. Pass the other type's
@@ -242,7 +254,7 @@ impl MessageType {
 
     /// Works like [`check_written_as`](Self::check_written_as), and returns the [replaced](Mismatch::replaced) fields.
     pub(crate) fn replaced_fields(&self, description: &[u8]) -> Result<Vec<Difference>, String> {
-        if description == self.description() {
+        if description == self.description() || description == self.0.baseline.encoded {
             return Ok(Vec::new());
         }
         let written =
@@ -257,9 +269,8 @@ impl MessageType {
 
     /// Returns whether a cast or a broadcast is safe to decode, although its sender has not described its type.
     pub(crate) fn needs_no_description(&self, wire_kind: &str, bytes: &[u8]) -> bool {
-        let baseline = &self.parsed().baseline.message;
-        let is_same_in_baseline = tagged_kind::tag(self.kind(), baseline) == wire_kind;
-        is_same_in_baseline || (is_json(baseline) && !(self.0.ignores_fields)(bytes))
+        self.0.baseline.tagged_kind == wire_kind
+            || (self.0.is_json && (self.0.unknown_fields)(bytes).is_empty())
     }
 
     /// Returns whether both types have the same fields and result, regardless of the type names. A

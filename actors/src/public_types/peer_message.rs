@@ -89,7 +89,7 @@ pub trait PeerMessage:
     ///
     /// A derived `KIND` has no module, so `files::Delete` and `users::Delete` in one crate compile only with an explicit
     /// `KIND` or another version. If one is in a package's library and the other in its binary, a process that has used
-    /// one type can neither send nor serve the other.
+    /// both types refuses to send or serve them.
     ///
     /// ```compile_fail,E0428
     /// # use {actix::Message, actix_memberlist::PeerMessage, serde::{Deserialize, Serialize}};

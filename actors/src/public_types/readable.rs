@@ -7,12 +7,11 @@ use std::any::type_name;
 
 use memberlist_protocol::wire::native as codec;
 use memberlist_protocol::wire::native::Unreadable;
-use memberlist_protocol::wire::native::features::{self, Feature, Features};
+use memberlist_protocol::wire::native::features::{self, Features};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::public_types::json::errors::is_decoding_error;
-use crate::public_types::json::fields::watch_ignored_fields;
 use crate::supervisor::catch;
 
 /// A further check of a type, which is not repeated for every value.
@@ -52,15 +51,12 @@ fn verify<T: Serialize + DeserializeOwned>(
     check_type: CheckType,
 ) -> Result<(), String> {
     let written = features_of(root, value);
-    let (decoded, has_ignored_fields) = watch_ignored_fields::<T>(bytes);
-    match decoded {
+    match catch(|| codec::decode_payload::<T>(bytes)) {
         Ok(Ok(decoded)) => {
-            // A type may write fields that it never reads, and that explains the loss of their content.
-            let is_unexplained = |lost: &Feature| *lost == Feature::NullInSome || !has_ignored_fields;
-            if let Some(lost) = written.lost_in(&features_of(root, &decoded)).find(is_unexplained) {
-                return Err(format!("in {}, {lost}", type_name::<T>()));
+            if let Some((owner, lost)) = written.misread_in(&features_of(root, &decoded)) {
+                return Err(format!("in {owner}, {lost}"));
             }
-            if !has_ignored_fields && keeps_changing(&decoded, bytes.len()) {
+            if !written.has_json && keeps_changing(&decoded, bytes.len()) {
                 return Err(format!("{} ({})", describe_unsupported(Unreadable::Uneven), type_name::<T>()));
             }
         }

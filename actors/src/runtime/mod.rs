@@ -161,6 +161,16 @@ impl Core {
         view.get(id.name()).filter(|member| member.id == *id && member.state.is_present()).cloned()
     }
 
+    /// Returns whether `peer` is a member that runs 0.1.7. Without a `peer`, returns whether any live member does.
+    pub(crate) fn runs_baseline(&self, peer: Option<&NodeId>) -> bool {
+        let is_baseline =
+            |member: &Arc<Member>| member.state.is_present() && self.config.wire.is_baseline(member.versions);
+        match peer {
+            Some(peer) => self.live_member(peer).as_ref().is_some_and(is_baseline),
+            None => self.view().all().any(is_baseline),
+        }
+    }
+
     /// Returns up to `count` random peers that are alive or suspect.
     pub(crate) fn random_peers(&self, count: usize, rng: &mut Xoshiro256PlusPlus) -> Vec<Arc<Member>> {
         let view = self.view();

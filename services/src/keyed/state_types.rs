@@ -45,7 +45,6 @@ struct StateType {
     kind: &'static str,
     name: &'static str,
     schema: MessageType,
-    baseline_description: Bytes,
     decode: fn(&[u8]) -> Result<AnyState, String>,
 }
 
@@ -53,26 +52,17 @@ impl StateType {
     fn of<S: PeerMessage>() -> Self {
         let decode = |bytes: &[u8]| from_bytes::<S>(bytes).map(|state| Box::new(state) as AnyState);
         let schema = MessageType::of::<S>();
-        let baseline_description = baseline_description(&schema).into();
-        Self {
-            id: TypeId::of::<S>(),
-            kind: S::KIND,
-            name: schema.name(),
-            schema,
-            baseline_description,
-            decode,
-        }
+        Self { id: TypeId::of::<S>(), kind: S::KIND, name: schema.name(), schema, decode }
     }
 
     fn has_written(&self, state: &HandedState) -> bool {
-        self.baseline_description == state.description || self.schema.description() == state.description
+        baseline_description(&self.schema) == state.description
+            || self.schema.description() == state.description
     }
 
     /// Decodes a state, unless its description shows that this type would misread it.
     fn check_and_decode(&self, state: &HandedState) -> Result<AnyState, String> {
-        if !self.has_written(state) {
-            self.schema.check_written_as(&state.description)?;
-        }
+        self.schema.check_written_as(&state.description)?;
         (self.decode)(&state.bytes)
     }
 }
@@ -114,7 +104,7 @@ impl StateTypes {
         }
 
         // Stores compare these bytes, so all versions must have the same.
-        let description = StateType::of::<Json<KeptState>>().baseline_description;
+        let description = Bytes::copy_from_slice(baseline_description(&MessageType::of::<Json<KeptState>>()));
         Format { kind: kind.into(), description }
     }
 

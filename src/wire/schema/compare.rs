@@ -262,8 +262,10 @@ impl<'a> FlatShape<'a> {
             return;
         };
 
+        // The fields of a JSON value are not the application's, so they cannot have been renamed.
+        let is_json = fields.first().is_some_and(|(name, _)| **name == *JSON_MARKER);
         for (index, (name, field)) in fields.iter().enumerate() {
-            if name.is_empty() {
+            if name.is_empty() || is_json {
                 path.push(Segment::Index(index));
             } else {
                 path.push(Segment::Name(name));
@@ -364,7 +366,7 @@ fn compare_values(
             compare_variants(written, read, content_parent, placement, harmless)
         }
         (Shape::Json(written), Shape::Json(read)) => {
-            // The last name is that of the wrapper's own field.
+            // The path ends with the wrapper's own field.
             let owner = name.rsplit_once('.').map(|(owner, _)| owner);
             harmless.extend(json::replaced_fields(written, read, owner.as_slice()));
             Ok(())

@@ -57,6 +57,12 @@ impl Description {
         Self { complete: self.complete.map(|schema| schema.map(without_json_fields)), ..self }
     }
 
+    /// Returns the description that 0.1.7 gives the same types.
+    #[must_use]
+    pub fn in_baseline(&self) -> Self {
+        Self { baseline: self.baseline.clone(), complete: None, depth: FULL_DEPTH }
+    }
+
     /// Returns the schema that shows the most.
     pub fn schema(&self) -> &Schema {
         self.complete.as_ref().unwrap_or(&self.baseline)
@@ -71,9 +77,14 @@ impl Description {
 
         // One schema is from 0.1.7, and may end early. Only a baseline schema ends at the same place.
         let mut mismatch = compare(&self.baseline, &other.baseline);
-        let (own, others) = (&self.baseline, &other.baseline);
-        if own.message != others.message || own.result != others.result {
-            // A baseline schema lacks the names beside an alias, which the complete schema has.
+
+        // A baseline schema lacks the names beside an alias, which the complete schema has. But beside
+        // `#[serde(other)]`, 0.1.7 takes an alias for a variant, so its names contradict the true ones.
+        let has_true_names = |description: &Self| {
+            let Mismatch { message, result, .. } = compare(&description.baseline, description.schema());
+            !message.iter().chain(&result).any(Difference::is_in_names)
+        };
+        if has_true_names(self) && has_true_names(other) {
             let Mismatch { message, result, .. } = compare(self.schema(), other.schema());
             mismatch.message = mismatch.message.or(message.filter(Difference::is_in_names));
             mismatch.result = mismatch.result.or(result.filter(Difference::is_in_names));
@@ -84,6 +95,11 @@ impl Description {
     /// Encodes the description in at most [`MAX_SCHEMA`] bytes. If it is too large, the baseline schema loses its
     /// deepest parts first. After that, the deepest parts of the complete schema are sealed.
     pub fn to_bytes(&self) -> Vec<u8> {
+        if self.complete.is_none() {
+            let mut attempts = (0..=MAX_DEPTH as u8).rev().map(|depth| self.baseline_above(depth).to_bytes());
+            return attempts.find(|bytes| bytes.len() <= MAX_SCHEMA).unwrap_or_default();
+        }
+
         let baseline = self.baseline_above(FULL_DEPTH);
         if baseline == self.sealed_below(FULL_DEPTH)
             && let Some(bytes) = encode(baseline, &[FULL_DEPTH])

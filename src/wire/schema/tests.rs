@@ -290,6 +290,8 @@ mod compared {
         struct Aliased { from: u64, to: u64, #[serde(alias = "amount")] sum: u32 }
         enum Sum { Of(Box<Sum>, Box<Sum>), Number(u8) }
         enum SumLonger { Of(Box<SumLonger>, Box<SumLonger>), Number(u8, u8) }
+        enum SumWrapped { Of(Term, Term), Number(u8) }
+        struct Term(Box<SumWrapped>);
         enum Flat { Of(u8, u8), Number(u8) }
         struct Wrapped { from: Id, to: Account, amount: u32 }
         struct Id(u64);
@@ -349,6 +351,7 @@ mod compared {
             Get => GetLonger: Warned("`Key.1` is read, and not written");
             Get => GetOther: Refused("`Key` is written as u64 and read as text");
             Get => GetRenamed: Refused(renamed!("`Key` is read as `Id`"));
+            Sum => SumWrapped: Same;
             // The last variant of a recursive type is not always at the end.
             Sum => SumLonger: Refused("`Number.1` is read, and not written");
             Option<Sum> => Option<Flat>: Refused(

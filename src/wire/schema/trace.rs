@@ -27,15 +27,18 @@ mod shapes;
 /// The serde name of the struct that wraps a JSON text. Its visitor must accept the text's content as a newtype.
 pub const OPAQUE: &str = "$memberlist::Opaque";
 
-/// Maximum number of deserializer calls while tracing one type. That many take about 0.1 s.
-const MAX_CALLS: u32 = 4_000_000;
+/// Maximum number of deserializer calls while tracing one type. Enums that contain each other need exponentially many.
+const MAX_CALLS: u32 = 300_000;
+
+/// The same limit for the second attempt, which spells out each type only once.
+const MAX_CALLS_ONCE: u32 = 4_000_000;
 
 /// Maximum number of combinations of samples for a struct or tuple that validates its fields as a whole.
 const MAX_COMBINATIONS: u32 = 200;
 
 /// Sample strings that the schema tracer offers to types that deserialize from a string, such as addresses,
 /// dates and names.
-const SAMPLE_TEXTS: [&str; 22] = [
+const SAMPLE_TEXTS: [&str; 25] = [
     "",
     "a",
     "0",
@@ -57,6 +60,9 @@ const SAMPLE_TEXTS: [&str; 22] = [
     "127.0.0.0/8",
     "+12025550100",
     "USD",
+    "UTC",
+    "Mon",
+    "Jan",
     "abcdefgh12345678",
 ];
 
@@ -115,8 +121,8 @@ enum Recorded {
     /// An option, list or enum.
     Choice(Choice),
     /// A recursive occurrence of a type, meaning a value that is nested in another value of the same type.
-    /// `distance` is the number of types from this one to that other one.
-    Recursion { distance: u32, inner: Box<Position> },
+    /// `target` identifies that other value.
+    Recursion { target: u32, inner: Box<Position> },
     /// An [`OPAQUE`] struct with these field names, and the type that its text encodes.
     Json { names: &'static [&'static str], inner: Box<Position> },
 }
@@ -195,23 +201,39 @@ struct Tracer {
     /// The number of the current pass, starting at 1.
     pass: u32,
     calls_left: Cell<u32>,
+    /// In the second attempt, the names of the types that have been spelled out.
+    known_types: Option<RefCell<Vec<&'static str>>>,
 }
 
 impl Tracer {
     fn trace(mode: Mode, read: Read) -> Shape {
-        let mut tracer =
-            Self { mode, read, root: Position::default(), pass: 0, calls_left: Cell::new(MAX_CALLS) };
+        let new = |max_calls, known_types| Self {
+            mode,
+            read,
+            root: Position::default(),
+            pass: 0,
+            calls_left: Cell::new(max_calls),
+            known_types,
+        };
+
+        let mut tracer = new(if mode == Mode::Baseline { baseline::MAX_CALLS } else { MAX_CALLS }, None);
         if mode == Mode::Baseline {
-            tracer.calls_left.set(baseline::MAX_CALLS);
             baseline::run_passes(&mut tracer);
-        } else {
-            // A panic counts as a rejected sample.
-            tracer.run_pass();
-            while tracer.calls_left.get() > 0 && tracer.root.explore(tracer.pass) {
-                tracer.run_pass();
-            }
+        } else if !tracer.explore() {
+            tracer = new(MAX_CALLS_ONCE, Some(RefCell::default()));
+            tracer.explore();
         }
         tracer.root.shape(mode)
+    }
+
+    /// Runs passes until nothing is left to explore. Returns `false` if the calls have run out before that.
+    fn explore(&mut self) -> bool {
+        // A panic counts as a rejected sample.
+        self.run_pass();
+        while self.calls_left.get() > 0 && self.root.explore(self.pass) {
+            self.run_pass();
+        }
+        self.calls_left.get() > 0
     }
 
     /// Returns whether the type has accepted all samples of the pass, or `None` if its `Deserialize` has panicked.
@@ -223,6 +245,7 @@ impl Tracer {
             number: self.pass,
             calls_left: &self.calls_left,
             enclosing_types: &enclosing_types,
+            known_types: self.known_types.as_ref(),
             has_reached_opaque: Cell::new(false),
         };
         let nesting = Nesting { pass: &pass, depth: 0, is_recursion: false, is_json: false };

@@ -102,6 +102,10 @@ pub async fn send_all_ways(node: &Cluster) -> Result<u64> {
     let response = peer.ask(&Entry::new(1), TIMEOUT).await?;
     peer.cast(&Entry::new(2))?;
     peer.send(&Announce { entry: Entry::new(3) })?.await?;
-    node.broadcast(&Announce { entry: Entry::new(4) })?.await?;
+    broadcast(node, 4).await?;
     Ok(response.number)
+}
+
+pub async fn broadcast(node: &Cluster, number: u64) -> Result<()> {
+    Ok(node.broadcast(&Announce { entry: Entry::new(number) })?.await?)
 }

@@ -58,6 +58,8 @@ enum Command {
     /// Sends entries to the only peer.
     SendEntries,
     ReadInbox,
+    /// Broadcasts an entry, and exits without a reply as soon as that has succeeded.
+    BroadcastAndExit,
     Sessions {
         action: sessions::Action,
     },
@@ -118,6 +120,11 @@ impl Replica {
             Command::WriteShared { label, replaces } => json!(self.shared.write(label, replaces)?),
             Command::ReadShared => self.shared.read(),
             Command::SendEntries => json!(entries::send_all_ways(&self.node).await?),
+            Command::BroadcastAndExit => {
+                entries::broadcast(&self.node, 5).await?;
+                self.node.shutdown().await;
+                std::process::exit(0)
+            }
             Command::ReadInbox => json!(self.inbox.sorted()),
             Command::Sessions { action } => self.sessions.execute(&self.node, action).await?,
             Command::Deposit { accounts } => json!(self.accounts.deposit(accounts).await?),

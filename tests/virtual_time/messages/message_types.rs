@@ -239,7 +239,7 @@ pairs! {
     longer "longer/1": { a: u64 } -> () => { a: u64, b: u64 } -> (): Refused;
     shorter "shorter/1": { a: u64, b: u64 } -> () => { a: u64 } -> (): Refused;
     wide "wide/1": { n: u32 } -> () => { n: u64 } -> (): Taken;
-    renamed "renamed/1": { from: u64, sum: u64 } -> () => { from: u64, amount: u64 } -> (): Taken;
+    renamed "renamed/1": { from: u64, sum: u64 } -> () => { from: u64, amount: u64 } -> (): Refused;
     wrapped "wrapped/1": { from: u64, to: u64 } -> () => { from: Account, to: Account } -> (): Taken;
     more "more/1": { way: Way } -> () => { way: MoreWays } -> (): Taken;
     blob "blob/1": { data: Vec<u8> } -> () => { data: bytes::Bytes } -> (): Taken;

@@ -322,7 +322,7 @@ mod json {
 
     #[test]
     fn null_inside_some_fails_in_a_message_and_in_a_result() {
-        const CAUSE: &str = "JSON reads `Some(None)` and `Some(())` back as `None`";
+        const CAUSE: &str = "JSON reads a `Some` around `None`, `()` or `null` back as `None`";
         with_cluster(1, Config::lan(), 2, async |world| {
             world.nodes[1].serve(handler_fn(async |Patch { phone }| phone.map(drop))).unwrap().detach();
             let ask = async |phone| world.peer(0, 1).ask(&Patch { phone }, secs(1)).await;
@@ -335,17 +335,11 @@ mod json {
     }
 
     #[test]
-    fn field_that_a_type_writes_but_never_reads_is_no_loss() {
-        messages! { (json, kind = "report/1") -> "()"; struct Report { #[serde(skip_deserializing)] last: Option<Order> } }
-        assert!(actix_memberlist::to_bytes(&Report { last: Some(order(None, 0)) }).is_ok());
-    }
-
-    #[test]
     fn type_may_normalize_a_value_when_it_reads_it() {
         fn trim<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
             String::deserialize(deserializer).map(|text| text.trim().to_owned())
         }
-        messages! { (json, kind = "name/1") -> "()"; struct Name { #[serde(deserialize_with = "trim")] text: String } }
+        messages! { (kind = "name/1") -> "()"; struct Name { #[serde(deserialize_with = "trim")] text: String } }
         assert!(actix_memberlist::to_bytes(&Name { text: " Ann ".to_owned() }).is_ok());
     }
 }

@@ -81,7 +81,7 @@ impl RemoteTypes {
         bytes: &[u8],
         served: &MessageType,
     ) -> Option<Result<(), String>> {
-        if served.tagged_kind() == tagged_kind {
+        if served.form(false).tagged_kind == tagged_kind {
             return Some(Ok(()));
         }
 

@@ -204,7 +204,7 @@ impl Peer {
 
         let shared = &self.node.shared;
         let wire_kind = match message_type {
-            Some(message_type) => shared.wire_kind(message_type)?,
+            Some(message_type) => shared.wire_kind(message_type, Some(&self.id))?,
             None => "",
         };
         let target = self.datagram_target()?;

@@ -59,7 +59,7 @@ struct BulkMessage {
 /// Sends the large messages of a link until the link is idle.
 pub(super) async fn send(stream: &mut FramedStream<'_>, link: &Link) -> Result<(), StreamError> {
     let core = &stream.local.core;
-    let mut types = SentTypes::default();
+    let mut types = SentTypes::new(core, &link.peer);
     stream.min_rate = Some(MIN_TRANSFER_RATE);
 
     loop {

@@ -102,7 +102,7 @@ impl SendingEnd {
             kept_up_at: now(),
             idle_since: None,
             purge_due: now() + KEEPALIVE_INTERVAL,
-            types: SentTypes::default(),
+            types: SentTypes::new(&node.core, &link.peer),
             clock: link.clock(),
             batch_read_at: None,
             stall_watch: StallWatch::new(handshake_duration, timeout_factor),

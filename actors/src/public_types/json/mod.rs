@@ -258,10 +258,7 @@ impl<T: DeserializeOwned> Visitor<'_> for TextVisitor<T> {
     fn visit_bytes<E: de::Error>(self, bytes: &[u8]) -> Result<Self::Value, E> {
         // One UTF-8 check of the whole text is quicker than a check of each string.
         let result = match str::from_utf8(bytes) {
-            Ok(text) => {
-                fields::note_ignored_fields::<Json<T>>(text);
-                serde_json::from_str(text)
-            }
+            Ok(text) => serde_json::from_str(text),
             // Leave it to serde_json to find the invalid bytes, and to describe the error.
             Err(_) => serde_json::from_slice(bytes),
         };

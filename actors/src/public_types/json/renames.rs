@@ -14,6 +14,9 @@ use serde_json::Value;
 
 use super::{Json, errors, writer};
 
+/// Maximum number of fields that are tested in one text, because each test decodes the text again.
+const MAX_TESTS: usize = 8;
+
 thread_local! {
     /// For each received type, whether it hides any names.
     static HIDES_NAMES: RefCell<BTreeMap<TypeId, bool>> = const { RefCell::new(BTreeMap::new()) };
@@ -34,7 +37,7 @@ pub(super) fn check<T: Serialize + DeserializeOwned + 'static>(
     match writer::to_vec(value) {
         // A hash map only reorders the bytes.
         Ok(own_text) if own_text != text && count_bytes(&own_text) != count_bytes(text) => {
-            compare(text, &own_text)
+            compare::<T>(text, &own_text)
         }
         _ => Ok(()),
     }
@@ -60,8 +63,9 @@ fn count_bytes(text: &[u8]) -> [u32; 256] {
     counts
 }
 
-fn compare(sent_text: &[u8], own_text: &[u8]) -> serde_json::Result<()> {
-    let parsed = [sent_text, own_text].map(|text| serde_json::from_slice(text).unwrap_or_default());
+fn compare<T: Serialize + DeserializeOwned>(sent_text: &[u8], own_text: &[u8]) -> serde_json::Result<()> {
+    let parsed: [Value; 2] =
+        [sent_text, own_text].map(|text| serde_json::from_slice(text).unwrap_or_default());
     let [sent, own] = parsed.each_ref().map(|value| {
         let mut fields = Fields::new();
         collect(value, &mut Vec::new(), &mut fields);
@@ -74,16 +78,39 @@ fn compare(sent_text: &[u8], own_text: &[u8]) -> serde_json::Result<()> {
     // The values of an alias reappear under the field's own name.
     let reappeared: HashSet<_> = missing.map(|(_, values)| values).collect();
 
-    for (field @ (object, key), values) in &sent {
-        let is_ignored = values.len() > count(&own, field) && !reappeared.contains(values);
-        if is_ignored
-            && values.iter().any(|value| !value.is_null())
-            && let Some(missing_key) = missing_keys.get(object)
-        {
-            return Err(errors::renamed(key, missing_key));
+    let suspects = sent.iter().filter(|(field @ (object, _), values)| {
+        let has_vanished = values.len() > count(&own, field) && !reappeared.contains(values);
+        has_vanished && missing_keys.contains_key(object) && values.iter().any(|value| !value.is_null())
+    });
+
+    // A type may also move or convert a value. It ignores a field only if it reads the same without that field.
+    for ((object, key), _) in suspects.take(MAX_TESTS) {
+        let mut reduced = parsed[0].clone();
+        remove(&mut reduced, object, key);
+        let reduced_text = T::deserialize(reduced).and_then(|value| writer::to_vec(&value));
+        if reduced_text.is_ok_and(|text| count_bytes(&text) == count_bytes(own_text)) {
+            return Err(errors::renamed(key, missing_keys[object]));
         }
     }
     Ok(())
+}
+
+/// Removes `key` from all objects at `path`.
+fn remove(value: &mut Value, path: &[&str], key: &str) {
+    match (value, path) {
+        (Value::Array(elements), _) => {
+            for element in elements {
+                remove(element, path, key);
+            }
+        }
+        (Value::Object(fields), []) => drop(fields.remove(key)),
+        (Value::Object(fields), [first, rest @ ..]) => {
+            if let Some(content) = fields.get_mut(*first) {
+                remove(content, rest, key);
+            }
+        }
+        _ => {}
+    }
 }
 
 fn collect<'a>(value: &'a Value, path: &mut Vec<&'a str>, fields: &mut Fields<'a>) {

@@ -194,3 +194,72 @@ fn fields_after_a_json_field_are_traced() {
     assert_eq!(fields.len(), 8);
     assert_eq!(Shape::Fields(fields), shape::<Outer<Traceable>>());
 }
+
+/// Sends a value as JSON, and returns what a receiver with the type `R` makes of it.
+fn receive<R: Serialize + DeserializeOwned + 'static>(sent: Value) -> Result<(), String> {
+    #[derive(actix::Message, Serialize, Deserialize)]
+    #[rtype(result = "()")]
+    struct AsJson;
+
+    impl crate::PeerMessage for AsJson {
+        const KIND: &'static str = "json/1";
+        const IS_JSON: bool = true;
+    }
+
+    crate::public_types::peer_message::decode_received::<AsJson, R>(&encode(sent)?).map(drop)
+}
+
+#[test]
+fn receiver_of_a_tagged_type_takes_no_alias_and_no_converted_key_for_a_rename() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "type")]
+    enum Event {
+        Created {
+            #[serde(alias = "user")]
+            id: f64,
+            note: Option<String>,
+        },
+        Deleted {
+            id: f64,
+        },
+        Headers {
+            #[serde(deserialize_with = "normalize")]
+            all: BTreeMap<String, String>,
+        },
+    }
+
+    fn normalize<'de, D: Deserializer<'de>>(headers: D) -> Result<BTreeMap<String, String>, D::Error> {
+        let headers = BTreeMap::<String, String>::deserialize(headers)?;
+        Ok(headers.iter().map(|(name, value)| (name.to_lowercase(), value.trim().to_owned())).collect())
+    }
+
+    let events = json!([{ "type": "Created", "user": 1 }, { "type": "Deleted", "id": 2 }]);
+    assert_eq!(receive::<Vec<Event>>(events), Ok(()));
+    assert_eq!(receive::<Event>(json!({ "type": "Headers", "all": { "Token": " a " } })), Ok(()));
+
+    let renamed = receive::<Event>(json!({ "type": "Created", "id": 1.5, "comment": "secret" })).unwrap_err();
+    assert!(
+        renamed.contains("`comment` is ignored and `note` is missing") && !renamed.contains("secret"),
+        "{renamed}"
+    );
+}
+
+#[test]
+fn field_that_is_never_read_is_no_loss_and_excuses_no_other_loss() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "type")]
+    struct Lease {
+        #[serde(skip_deserializing)]
+        last_plan: Option<Plan>,
+        #[serde(default = "some_seconds", skip_serializing_if = "Option::is_none")]
+        ttl: Option<u8>,
+    }
+
+    fn some_seconds() -> Option<u8> {
+        Some(30)
+    }
+
+    let lease = |ttl| encode(Lease { last_plan: Some(Plan::Paid { rate: 1.0 }), ttl });
+    assert!(lease(Some(5)).is_ok());
+    assert!(lease(None).unwrap_err().contains("the omitted field `ttl` is not read back as it was"));
+}

@@ -20,11 +20,11 @@ pub enum Feature {
     /// A `Some` whose content JSON writes as `null`. It is never verified, because one field may read it correctly
     /// while another field of the same type does not.
     #[error(
-        "JSON reads `Some(None)` and `Some(())` back as `None`; use an enum, or a `deserialize_with` function that \
+        "JSON reads a `Some` around `None`, `()` or `null` back as `None`; use an enum, or a `deserialize_with` function that \
          tells `null` from a missing field"
     )]
     NullInSome,
-    /// A variant of an enum.
+    /// A variant that bincode writes as an index.
     #[error(
         "the variant `{0}` is not read back as itself; move the variants that serde skips to the end of their enum"
     )]
@@ -47,8 +47,11 @@ pub enum Feature {
 /// The features of one value.
 #[derive(Debug, Default)]
 pub struct Features {
-    counts: BTreeMap<Feature, usize>,
+    /// How often each type has written each feature.
+    counts: BTreeMap<(&'static str, Feature), usize>,
     keys: BTreeSet<u64>,
+    /// Whether any part of the value is JSON.
+    pub has_json: bool,
 }
 
 thread_local! {
@@ -80,25 +83,29 @@ pub fn watch<R>(root: usize, encode: impl FnOnce() -> R) -> (R, bool) {
 pub(super) fn note<const IS_JSON: bool>(owner: &'static str, feature: Feature) {
     // The addresses of the names identify a feature without reading them.
     let name = match feature {
+        // JSON has the name of a variant, so it cannot misread one.
+        Feature::Variant(_) if IS_JSON => return,
         Feature::Variant(name) | Feature::Field(name) => name.as_ptr().addr() as u64,
         Feature::Omitted(name) => !(name.as_ptr().addr() as u64),
         Feature::Content => 0,
-        Feature::NullInSome => return note_unverified(None, feature),
+        Feature::NullInSome => return note_unverified(None, owner, feature, IS_JSON),
     };
-    let owner = (owner.as_ptr().addr() as u64 * 2 + u64::from(IS_JSON)).wrapping_mul(SPREAD);
-    let key = owner.wrapping_add(name) ^ ROOT.get();
+    let owner_key = (owner.as_ptr().addr() as u64 * 2 + u64::from(IS_JSON)).wrapping_mul(SPREAD);
+    let key = owner_key.wrapping_add(name) ^ ROOT.get();
     if CACHE.with(|cache| cache[key as usize % CACHE_LEN].get()) != key {
-        note_unverified(Some(key), feature);
+        note_unverified(Some(key), owner, feature, IS_JSON);
     }
 }
 
 #[cold]
-fn note_unverified(key: Option<u64>, feature: Feature) {
+fn note_unverified(key: Option<u64>, owner: &'static str, feature: Feature, is_json: bool) {
     // The thread-locals with destructors are unavailable while the thread exits.
     let _ = RECORDING.try_with(|recording| {
         let is_verified = |key: &u64| VERIFIED.try_with(|keys| keys.borrow().contains(key)) == Ok(true);
         if let Some(features) = &mut *recording.borrow_mut() {
-            *features.counts.entry(feature).or_default() += 1;
+            // A reference is written like its target.
+            *features.counts.entry((owner.trim_start_matches('&'), feature)).or_default() += 1;
+            features.has_json |= is_json;
             features.keys.extend(key);
         } else if let Some(key) = key.filter(is_verified) {
             CACHE.with(|cache| cache[key as usize % CACHE_LEN].set(key));
@@ -121,10 +128,28 @@ impl Features {
         RECORDING.replace(outer).unwrap_or_default()
     }
 
-    /// Returns the features that are rarer in `decoded`, the most telling first.
-    pub fn lost_in(&self, decoded: &Self) -> impl Iterator<Item = Feature> {
-        let lost = self.counts.iter().filter(|(feature, count)| decoded.counts.get(feature) < Some(count));
-        lost.map(|(feature, _)| *feature).filter(|feature| *feature != Feature::Content)
+    /// Returns a feature whose loss in `decoded` shows that the value was misread, with the type that has written it.
+    ///
+    /// Other losses are intended, because a type may remove duplicates, or have fields that it writes but never reads.
+    pub fn misread_in(&self, decoded: &Self) -> Option<(&'static str, Feature)> {
+        self.counts.keys().copied().find(|&(owner, feature)| {
+            let [before, after] =
+                [self, decoded].map(|features| move |feature| features.count(owner, feature));
+            match feature {
+                Feature::NullInSome => after(feature) < before(feature),
+                Feature::Variant(_) => after(feature) == 0,
+                Feature::Omitted(name) => after(Feature::Field(name)) > before(Feature::Field(name)),
+                Feature::Field(name) => {
+                    let is_gone = after(feature) + after(Feature::Omitted(name)) == 0;
+                    is_gone && decoded.counts.keys().any(|(other, _)| *other == owner)
+                }
+                Feature::Content => false,
+            }
+        })
+    }
+
+    fn count(&self, owner: &'static str, feature: Feature) -> usize {
+        self.counts.get(&(owner, feature)).copied().unwrap_or_default()
     }
 
     /// Lets later values with these features go unchecked on this thread.

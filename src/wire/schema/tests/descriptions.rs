@@ -6,6 +6,7 @@ use crate::wire::schema::description::Description;
 types! {
     struct GuardedWider { picky: Picky, behind: u16 }
     struct GuardedLast { picky: Picky }
+    enum Kind { #[serde(alias = "Administrator")] Admin, Editor, #[serde(other)] Unknown }
     struct Ends { from: u32, to: u32 }
     struct EndsWider { #[serde(alias = "start")] from: u64, to: u32 }
     struct EndsSwapped { #[serde(alias = "end")] to: u32, from: u32 }
@@ -20,7 +21,7 @@ fn current<M: DeserializeOwned>() -> Description {
 
 /// Returns a description as it arrives from 0.1.7.
 fn baseline<M: DeserializeOwned>() -> Description {
-    Description::read(&current::<M>().baseline.to_bytes()).unwrap()
+    Description::read(&Description::of::<M, u8>("").in_baseline().to_bytes()).unwrap()
 }
 
 fn is_accepted(sent: &Description, served: &Description) -> bool {
@@ -63,6 +64,25 @@ fn description_of_0_1_7_may_end_early_but_a_current_one_may_not() {
 fn names_in_a_description_of_0_1_7_are_compared_beside_an_alias() {
     assert!(is_accepted(&baseline::<Ends>(), &current::<EndsWider>()));
     assert!(!is_accepted(&baseline::<Ends>(), &current::<EndsSwapped>()));
+    assert!(is_accepted(&baseline::<(Kind, u32)>(), &current::<(Kind, u64)>()));
+}
+
+#[test]
+fn enums_that_contain_each_other_do_not_hide_what_follows() {
+    macro_rules! tangle {
+        ($($name:ident)*) => {$(
+            types! { enum $name { A(Box<A>), B(Box<B>), C(Box<C>), D(Box<D>), E(Box<E>), F(Box<F>), G(Box<G>), H(Box<H>), End } }
+        )*};
+    }
+    tangle!(A B C D E F G H);
+    types! {
+        struct Before { tangle: A, ends: Option<Ends> }
+        struct After { tangle: A, ends: Option<EndsSwapped> }
+        enum First { Tangle(A), Ends(Ends) }
+        enum Second { Tangle(A), Ends(EndsSwapped) }
+    }
+    assert!(!is_accepted(&current::<Before>(), &current::<After>()));
+    assert!(!is_accepted(&current::<First>(), &current::<Second>()));
 }
 
 #[test]

@@ -8,6 +8,8 @@ use super::{BranchState, Choice, Mode, Position, Recorded, Tracer};
 /// Maximum number of deserializer calls while tracing one type.
 pub(super) const MAX_CALLS: u32 = 100_000;
 
+pub(super) const MAX_DEPTH: usize = 48;
+
 /// The number of sample texts that 0.1.7 has.
 pub(super) const TEXT_COUNT: usize = 10;
 

@@ -21,8 +21,8 @@ use super::{
 };
 use crate::wire::schema::Scalar;
 
-/// Maximum nesting depth to which a type is traced.
-const MAX_DEPTH: usize = 48;
+/// Maximum nesting depth to which a type is traced. No value can be nested deeper.
+const MAX_DEPTH: usize = 128;
 
 /// The names of the two branches of an option or list: the filled one and the empty one.
 const UNNAMED_BRANCHES: &[&str] = &["", ""];
@@ -33,8 +33,10 @@ pub(super) struct Pass<'a> {
     pub(super) number: u32,
     /// The number of deserializer calls still allowed.
     pub(super) calls_left: &'a Cell<u32>,
-    /// The names of the types being deserialized, outermost first.
-    pub(super) enclosing_types: &'a RefCell<Vec<&'static str>>,
+    /// The names of the types being deserialized, outermost first, each with whether it is a newtype.
+    pub(super) enclosing_types: &'a RefCell<Vec<(&'static str, bool)>>,
+    /// If set, only the first occurrence of each type is spelled out, and its name is added here.
+    pub(super) known_types: Option<&'a RefCell<Vec<&'static str>>>,
     /// Whether the tracing pass ended at an opaque value. If so, the resulting error does not mean that the
     /// type rejected a sample.
     pub(super) has_reached_opaque: Cell<bool>,
@@ -113,7 +115,7 @@ impl<'a> TracingDeserializer<'a> {
 
         let calls_left = nesting.pass.calls_left.get().checked_sub(1).ok_or(Rejected::Sample)?;
         nesting.pass.calls_left.set(calls_left);
-        if nesting.depth > MAX_DEPTH {
+        if nesting.depth > if nesting.pass.mode == Mode::Baseline { baseline::MAX_DEPTH } else { MAX_DEPTH } {
             return Err(Rejected::Sample);
         }
 
@@ -194,10 +196,10 @@ impl<'a> TracingDeserializer<'a> {
     }
 
     /// Records that this value is nested in another value of the same type. Returns the deserializer for it.
-    fn record_recursion(self, distance: u32) -> Result<Self, Rejected> {
+    fn record_recursion(self, target: u32) -> Result<Self, Rejected> {
         let (recorded, nesting) = self.record_call(
             |recorded| matches!(recorded, Recorded::Recursion { .. }),
-            || Recorded::Recursion { distance, inner: Box::default() },
+            || Recorded::Recursion { target, inner: Box::default() },
         )?;
         let Recorded::Recursion { inner, .. } = recorded else { return Err(Rejected::Sample) };
         Ok(Nesting { is_recursion: true, ..nesting }.deserializer(inner))
@@ -245,24 +247,50 @@ impl<'a> TracingDeserializer<'a> {
 
     /// Deserializes a value of type `T` by calling `read`. If the value is nested in another `T`, its
     /// structure is not traced a second time.
-    fn enter_type<T>(self, read: impl FnOnce(Self) -> Result<T, Rejected>) -> Result<T, Rejected> {
+    fn enter_type<T>(
+        self,
+        is_newtype: bool,
+        read: impl FnOnce(Self) -> Result<T, Rejected>,
+    ) -> Result<T, Rejected> {
         let enclosing_types = self.nesting.pass.enclosing_types;
-        let name = type_name::<T>();
         let enclosing_count = enclosing_types.borrow().len();
-        let repetitions = enclosing_types.borrow().iter().filter(|enclosing| **enclosing == name).count();
-        let outer_types = enclosing_types.borrow().iter().take_while(|enclosing| **enclosing != name).count();
-        enclosing_types.borrow_mut().push(name);
-
-        let deserializer = match repetitions {
-            0 => self,
-            1 => self.record_recursion((enclosing_count - outer_types) as u32)?,
-            // Stop infinite recursion. The enclosing call removes `name` again, when it truncates the list.
-            _ => return Err(Rejected::Sample),
-        };
+        let deserializer = self.begin_type(type_name::<T>(), is_newtype)?;
         let value = read(deserializer);
 
         enclosing_types.borrow_mut().truncate(enclosing_count);
         value
+    }
+
+    /// Adds a type to the enclosing types, and returns the deserializer for its content.
+    fn begin_type(self, name: &'static str, is_newtype: bool) -> Result<Self, Rejected> {
+        let mut enclosing_types = self.nesting.pass.enclosing_types.borrow_mut();
+        let repetitions = enclosing_types.iter().filter(|(enclosing, _)| *enclosing == name).count();
+        // A release may add or remove a newtype, so those do not count.
+        let between = enclosing_types.iter().rev().take_while(|(enclosing, _)| *enclosing != name);
+        let distance = 1 + between.filter(|(_, is_newtype)| !is_newtype).count();
+        enclosing_types.push((name, is_newtype));
+
+        let target = match (repetitions, self.nesting.pass.known_types) {
+            // Stop infinite recursion. The enclosing call removes `name` again, when it truncates the list.
+            (2.., _) => return Err(Rejected::Sample),
+            (_, Some(known_types)) if !is_newtype => self.find_or_add(name, &mut known_types.borrow_mut()),
+            _ => (repetitions == 1).then_some(distance),
+        };
+        match target {
+            Some(target) => self.record_recursion(target as u32),
+            None => Ok(self),
+        }
+    }
+
+    /// Returns the number of a type that another position spells out, or `None` if this position does.
+    fn find_or_add(&self, name: &'static str, known_types: &mut Vec<&'static str>) -> Option<usize> {
+        let index = known_types.iter().position(|known| *known == name);
+        if index.is_none() && !self.nesting.is_recursion {
+            known_types.push(name);
+        }
+        let is_spelled_here =
+            !matches!(self.position.recorded, Recorded::Unvisited | Recorded::Recursion { .. });
+        index.filter(|_| !is_spelled_here).map(|index| index + 1)
     }
 }
 
@@ -342,7 +370,7 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
         _: &'static str,
         visitor: V,
     ) -> Result<V::Value, Rejected> {
-        self.enter_type(|deserializer| visitor.visit_newtype_struct(deserializer))
+        self.enter_type(true, |deserializer| visitor.visit_newtype_struct(deserializer))
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Rejected> {
@@ -370,7 +398,7 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
         len: usize,
         visitor: V,
     ) -> Result<V::Value, Rejected> {
-        self.enter_type(|deserializer| deserializer.deserialize_tuple(len, visitor))
+        self.enter_type(false, |deserializer| deserializer.deserialize_tuple(len, visitor))
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -380,7 +408,7 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
         visitor: V,
     ) -> Result<V::Value, Rejected> {
         if name != OPAQUE {
-            return self.enter_type(|deserializer| deserializer.trace_struct(field_names, visitor));
+            return self.enter_type(false, |deserializer| deserializer.trace_struct(field_names, visitor));
         }
 
         if self.nesting.pass.mode == Mode::Complete {
@@ -401,7 +429,7 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
         variants: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Rejected> {
-        self.enter_type(|deserializer| {
+        self.enter_type(false, |deserializer| {
             let variant = deserializer.record_choice(ChoiceKind::Variants, variants)?;
             visitor.visit_enum(variant)
         })

@@ -12,7 +12,7 @@ impl Position {
             (_, Mode::Complete) if self.has_varied => Shape::HIDDEN,
             (_, Mode::Baseline) if self.has_varied => Shape::Unknown,
             (Recorded::Unvisited, _) | (Recorded::Recursion { .. }, Mode::Baseline) => Shape::Unknown,
-            (Recorded::Recursion { distance, .. }, Mode::Complete) => Shape::Sealed(*distance),
+            (Recorded::Recursion { target, .. }, Mode::Complete) => Shape::Sealed(*target),
             (Recorded::Scalar { scalar, .. }, _) => Shape::Scalar(*scalar),
             (Recorded::Choice(choice), _) => choice.shape(mode),
             (Recorded::Json { names, inner }, _) => {

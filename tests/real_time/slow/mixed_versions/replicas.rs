@@ -89,6 +89,13 @@ impl Replicas {
         self.call(writer, json!({ "command": "stop_load" }))
     }
 
+    /// Sends a command that makes a replica exit, and waits for that.
+    pub fn exit_with(&mut self, number: usize, command: &str) {
+        self.agents.tell(number, &json!({ "command": command }).to_string());
+        assert!(self.agents.end(number).success());
+        self.running.remove(&number);
+    }
+
     pub fn kill(&mut self, number: usize) {
         self.assert_all_messages_were_decoded();
         self.agents.signal(number, Signal::SIGKILL);

@@ -93,6 +93,20 @@ fn partly_traced_type_travels_in_both_directions() {
     replicas.assert_all_messages_were_decoded();
 }
 
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn last_broadcast_of_a_replica_reaches_the_other_version() {
+    for versions in [[Version::Released, Version::Current], [Version::Current, Version::Released]] {
+        let mut replicas = Replicas::default();
+        replicas.start(0, versions[0]);
+        replicas.start(1, versions[1]);
+        replicas.wait_for_slots();
+
+        replicas.exit_with(1, "broadcast_and_exit");
+        replicas.wait_until("the broadcast has arrived", "read_inbox", |inboxes| inboxes == [json!([5])]);
+    }
+}
+
 /// The ways to open the map `sessions`.
 #[derive(Clone, Copy, Debug)]
 enum Holder {

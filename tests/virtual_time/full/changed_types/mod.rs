@@ -104,16 +104,21 @@ struct Outbox {
     values: Vec<(Meaning, Result<Vec<u8>, String>)>,
 }
 
-fn fill_outbox(setup: Setup, format: Format, mut rng: Rng) -> Outbox {
-    // A real type never changes, so each thread remembers what it has checked.
-    let fill = move || {
-        SETUP.set(setup);
-        let values = (0..VALUES)
-            .map(|_| Placed::sample(&mut rng))
-            .map(|value| (value.meaning(), format.encode(value)));
-        Outbox { values: values.collect(), description: format.describe() }
-    };
-    std::thread::spawn(fill).join().unwrap()
+/// Runs `work` on a new thread, because a thread remembers what it has found out about a type.
+fn with_setup<T: Send>(setup: Setup, work: impl FnOnce() -> T + Send) -> T {
+    std::thread::scope(|scope| {
+        let thread = scope.spawn(|| {
+            SETUP.set(setup);
+            work()
+        });
+        thread.join().unwrap()
+    })
+}
+
+fn fill_outbox(format: Format, mut rng: Rng) -> Outbox {
+    let values =
+        (0..VALUES).map(|_| Placed::sample(&mut rng)).map(|value| (value.meaning(), format.encode(value)));
+    Outbox { values: values.collect(), description: format.describe() }
 }
 
 fn receive(bytes: &[u8], mismatch: &Mismatch, format: Format) -> Result<Meaning, String> {
@@ -124,40 +129,47 @@ fn receive(bytes: &[u8], mismatch: &Mismatch, format: Format) -> Result<Meaning,
     format.decode(bytes).map(|value| value.meaning())
 }
 
-/// Sends between all pairs of releases, and returns one line for each pair that breaks a promise.
-fn run_round(round: usize, format: Format) -> Vec<String> {
-    let setup = |release| Setup { leaf: round % LEAVES.len(), place: round % PLACES.len(), release };
-    let rng = |release: usize| Rng::seed_from_u64((round * RELEASES.len() + release) as u64);
-    let outboxes: Vec<_> =
-        (0..RELEASES.len()).map(|index| fill_outbox(setup(index), format, rng(index))).collect();
+/// Receives the values of all releases as the release of the setup. Returns a line for each that breaks a promise.
+fn receive_all(outboxes: &[Outbox], format: Format) -> Vec<String> {
+    let Setup { leaf, place, release } = SETUP.get();
+    let reader = &RELEASES[release];
 
     let mut faults = Vec::new();
-    for (index, (reader, served)) in RELEASES.iter().zip(&outboxes).enumerate() {
-        SETUP.set(setup(index));
-        for (writer, outbox) in
-            RELEASES.iter().zip(&outboxes).filter(|(writer, _)| writer.is_comparable(reader, format))
-        {
-            let is_supported =
-                writer.support == Support::Both || (writer.support, format) == (Support::Json, Format::Json);
-            let must_arrive = is_supported && reader.accepts(writer, format);
+    for (writer, outbox) in
+        RELEASES.iter().zip(outboxes).filter(|(writer, _)| writer.is_comparable(reader, format))
+    {
+        let is_supported =
+            writer.support == Support::Both || (writer.support, format) == (Support::Json, Format::Json);
+        let must_arrive = is_supported && reader.accepts(writer, format);
 
-            let mismatch = outbox.description.compare(&served.description, Schema::against);
-            let fault = outbox.values.iter().find_map(|(sent, encoded)| {
-                let received = encoded.clone().and_then(|bytes| receive(&bytes, &mismatch, format));
-                let is_right =
-                    received.as_ref().map_or(!must_arrive, |received| format.is_faithful(sent, received));
-                (!is_right).then(|| format!("sent {sent:?}, got {received:?}"))
-            });
-
-            let Setup { leaf, place, .. } = setup(index);
-            let case = format!(
-                "{} -> {} with {} in {}, {format:?}",
+        let mismatch = outbox.description.compare(&outboxes[release].description, Schema::against);
+        let fault = outbox.values.iter().find_map(|(sent, encoded)| {
+            let received = encoded.clone().and_then(|bytes| receive(&bytes, &mismatch, format));
+            let is_right =
+                received.as_ref().map_or(!must_arrive, |received| format.is_faithful(sent, received));
+            (!is_right).then(|| format!("sent {sent:?}, got {received:?}"))
+        });
+        if let Some(fault) = fault {
+            faults.push(format!(
+                "{} -> {} with {} in {}, {format:?}: {fault}",
                 writer.name, reader.name, LEAVES[leaf], PLACES[place]
-            );
-            faults.extend(fault.map(|fault| format!("round {round}: {case}: {fault}")));
+            ));
         }
     }
     faults
+}
+
+/// Sends between all pairs of releases. The number of the round selects the field type, the place and the seeds.
+fn run_round(round: usize, format: Format) -> Vec<String> {
+    let setups = (0..RELEASES.len()).map(|release| Setup {
+        leaf: round % LEAVES.len(),
+        place: round % PLACES.len(),
+        release,
+    });
+    let rng = |setup: Setup| Rng::seed_from_u64((round * RELEASES.len() + setup.release) as u64);
+    let outboxes: Vec<_> =
+        setups.clone().map(|setup| with_setup(setup, || fill_outbox(format, rng(setup)))).collect();
+    setups.flat_map(|setup| with_setup(setup, || receive_all(&outboxes, format))).collect()
 }
 
 fn assert_no_faults(rounds: std::ops::Range<usize>, format: Format) {
@@ -177,7 +189,7 @@ fn json_value_arrives_as_it_was_sent_or_fails() {
 
 /// The two lengths have no common divisor, so these rounds put each field type in each place.
 #[test]
-#[ignore = "slow without optimization; .ci/run quick runs it"]
+#[ignore = "takes a minute; .ci/run nightly-campaigns runs it"]
 fn value_with_any_field_type_in_any_place_arrives_as_it_was_sent_or_fails() {
     for format in [Format::Bincode, Format::Json] {
         assert_no_faults(LEAVES.len()..LEAVES.len() * PLACES.len(), format);

@@ -17,8 +17,11 @@ pub(crate) use self::sent::SentTypes;
 /// without a schema, and the peer refuses them.
 const MAX_SCHEMAS: usize = 4096;
 
-/// Maximum total size of the distinct schemas on one connection.
-const MAX_SCHEMA_BYTES: usize = 256 << 10;
+/// Maximum total size of the distinct schemas on one connection. That is 512 schemas of the largest size.
+const MAX_SCHEMA_BYTES: usize = 4 << 20;
+
+/// The same limit in 0.1.7, which closes a connection that exceeds it.
+const MAX_BASELINE_SCHEMA_BYTES: usize = 256 << 10;
 
 /// After this many schemas, all further numbered handlers of a KIND share the entry of the handler [`OTHER_HANDLERS`].
 const MAX_SEPARATE_HANDLERS: usize = MAX_SCHEMAS * 3 / 4;

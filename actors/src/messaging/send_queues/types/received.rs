@@ -429,12 +429,12 @@ mod tests {
     #[test]
     fn described_schemas_are_limited_in_bytes() {
         let types = ReceivedTypes::default();
-        let schema = |first: u8| [&[first][..], &[0; 8191]].concat();
-        for first in 0..32 {
+        let schema = |number: u16| [&number.to_le_bytes()[..], &[0; MAX_SCHEMA - 2]].concat();
+        for number in 0..512 {
             assert!(types.has_room_for_any_schema());
-            types.describe("a", &schema(first)).unwrap();
+            types.describe("a", &schema(number)).unwrap();
         }
         assert!(!types.has_room_for_any_schema());
-        assert_eq!(types.describe("a", &schema(32)), Err(WireError::TooLong));
+        assert_eq!(types.describe("a", &schema(512)), Err(WireError::TooLong));
     }
 }

@@ -6,15 +6,19 @@
 use std::any::TypeId;
 
 use memberlist_protocol::internal::SortedMap;
+use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::handler_name::{ADDRESS_NUMBERS, HandlerName};
 use memberlist_protocol::wire::link::TypeFrame;
 use memberlist_protocol::wire::message::MAX_KIND;
 use memberlist_protocol::wire::schema::compare::Mismatch;
 use memberlist_protocol::wire::schema::description::Description;
 
-use super::{MAX_SCHEMA_BYTES, MAX_SCHEMAS, MAX_SEPARATE_HANDLERS, OTHER_HANDLERS};
+use super::{
+    MAX_BASELINE_SCHEMA_BYTES, MAX_SCHEMA_BYTES, MAX_SCHEMAS, MAX_SEPARATE_HANDLERS, OTHER_HANDLERS,
+};
 use crate::messaging::send_queues::message::{MessageKind, OutboundMessage};
 use crate::public_types::message_type::{FindType, MessageType, refusal_reason};
+use crate::runtime::Core;
 
 /// The message types whose schemas have been sent to the peer on one connection.
 #[derive(Default)]
@@ -32,6 +36,8 @@ pub(crate) struct SentTypes {
     types: Vec<MessageType>,
     /// The total size of the schemas of `types`.
     schema_bytes: usize,
+    /// Whether the peer runs 0.1.7.
+    is_baseline: bool,
 }
 
 /// Identifies a message type that is sent to a particular handler.
@@ -49,6 +55,10 @@ struct DescribedType {
 }
 
 impl SentTypes {
+    pub(crate) fn new(core: &Core, peer: &NodeId) -> Self {
+        Self { is_baseline: core.runs_baseline(Some(peer)), ..Self::default() }
+    }
+
     /// Calls `send` with the schema of the message's type, if that schema must be sent to the peer before
     /// the message.
     #[inline]
@@ -98,7 +108,7 @@ impl SentTypes {
 
         let mut name_buffer = [0; MAX_KIND];
         let name = handler.write(&mut name_buffer);
-        send(TypeFrame::Sent(name, message_type.description()));
+        send(TypeFrame::Sent(name, &message_type.form(self.is_baseline).encoded));
     }
 
     /// Records that the latest schema for `handler` is that of the type `key`.
@@ -126,8 +136,8 @@ impl SentTypes {
     fn try_reserve(&mut self, key: TypeKey, message_type: &MessageType) -> bool {
         let is_new_type = self.types.iter().all(|known| known.id() != message_type.id());
         if is_new_type {
-            let schema_bytes = self.schema_bytes + message_type.description().len();
-            if schema_bytes > MAX_SCHEMA_BYTES {
+            let schema_bytes = self.schema_bytes + message_type.form(self.is_baseline).encoded.len();
+            if schema_bytes > if self.is_baseline { MAX_BASELINE_SCHEMA_BYTES } else { MAX_SCHEMA_BYTES } {
                 return false;
             }
             self.schema_bytes = schema_bytes;
