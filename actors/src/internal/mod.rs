@@ -30,7 +30,7 @@ pub use crate::messaging::message_bytes::{MessageBytes, encode_message};
 pub use crate::public_types::embedded::{Embedded, Encoding};
 pub use crate::public_types::json::fields::{decode_value, unknown_fields};
 pub use crate::public_types::peer_message::{decode_received, encode_in, encode_value, why_undecodable};
-pub use crate::public_types::readable::write_faithfully;
+pub use crate::public_types::readable::{check_later, write_faithfully};
 pub use memberlist_protocol::wire::native::encode_payload;
 
 // Helpers that all crates share.

@@ -64,7 +64,8 @@ const MAX_LISTED_CHANGES: usize = 5;
 /// | An integer of 16 bits or more changes its width, or a string becomes bytes. | Accepted with a warning, except for values that do not fit |
 /// | The type is renamed, or a newtype around a field is added or removed. | Accepted |
 ///
-/// A description has at most 8 KiB, which is about 500 fields. Of a larger type, the deepest parts must not change.
+/// A description has at most 8 KiB, which is about 500 fields. Of a larger type, the deepest parts must not change. A
+/// connection refuses further types once their descriptions exceed 4 MiB.
 ///
 /// A [JSON](PeerMessage::IS_JSON) type may gain fields or lose them, but not both in one struct, because the receiver
 /// could not tell that from a rename. It rejects each message that has a value for such a field. An `alias` helps only

@@ -39,18 +39,26 @@ pub(crate) fn write_with_check<T: Serialize + DeserializeOwned>(
     let root = type_name::<T>().as_ptr().addr() ^ (check_type as usize).rotate_left(16);
     let (encoded, has_new_feature) = features::watch(root, || codec::encode_payload(value, out));
     encoded?;
-    if has_new_feature { verify::<T>(root, value, out, check_type) } else { Ok(()) }
+    if has_new_feature { verify::<T>(root, features_of(root, value), out, check_type) } else { Ok(()) }
 }
 
-/// Checks that decoding `bytes`, the encoding of `value`, keeps all features of that value.
+/// Returns a function that checks the encoding of `value` as [`write_faithfully`] does, but no longer needs the value.
+pub fn check_later<T: Serialize + DeserializeOwned>(
+    value: &T,
+) -> impl FnOnce(&[u8]) -> Result<(), String> + use<T> {
+    let root = type_name::<T>().as_ptr().addr();
+    let written = features_of(root, value);
+    move |bytes| verify::<T>(root, written, bytes, || Ok(()))
+}
+
+/// Checks that decoding `bytes` keeps the features that were `written` to them.
 #[cold]
 fn verify<T: Serialize + DeserializeOwned>(
     root: usize,
-    value: &impl Serialize,
+    written: Features,
     bytes: &[u8],
     check_type: CheckType,
 ) -> Result<(), String> {
-    let written = features_of(root, value);
     match catch(|| codec::decode_payload::<T>(bytes)) {
         Ok(Ok(decoded)) => {
             if let Some((owner, lost)) = written.misread_in(&features_of(root, &decoded)) {
@@ -84,6 +92,7 @@ fn keeps_changing<T: Serialize + DeserializeOwned>(decoded: &T, len: usize) -> b
     second.len() != len && catch(third).ok().flatten().is_none_or(|third| third.len() != second.len())
 }
 
+#[cold]
 fn features_of(root: usize, value: &impl Serialize) -> Features {
     Features::of(root, || drop(catch(|| codec::encode_payload(value, &mut Vec::new()))))
 }

@@ -2,6 +2,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use actix_memberlist::internal::{check_later, encode_payload};
 use bytes::Bytes;
 
 use super::types::Outcome;
@@ -13,8 +14,11 @@ use crate::state_machine::StateMachine;
 pub(super) trait State: Send {
     fn apply(&mut self, command: &[u8]) -> Result<Outcome, String>;
     fn query(&self, query: &[u8]) -> Result<Bytes, String>;
-    fn save(&self) -> Result<Bytes, String>;
+    /// Encodes the state, and returns a check of the bytes that can run while the state changes.
+    fn save(&self) -> Result<(Bytes, Verify), String>;
 }
+
+type Verify = Box<dyn FnOnce(&[u8]) -> Result<(), String>>;
 
 impl<S: StateMachine> State for S {
     fn apply(&mut self, command: &[u8]) -> Result<Outcome, String> {
@@ -31,8 +35,13 @@ impl<S: StateMachine> State for S {
         })
     }
 
-    fn save(&self) -> Result<Bytes, String> {
-        guard(|| encode(self))
+    fn save(&self) -> Result<(Bytes, Verify), String> {
+        guard(|| {
+            let mut bytes = Vec::new();
+            encode_payload(self, &mut bytes)?;
+            let verify: Verify = Box::new(check_later(self));
+            Ok((bytes.into(), verify))
+        })
     }
 }
 
@@ -71,8 +80,8 @@ impl Codec {
 
     /// Checks that the state machine's default value can be encoded and decoded again.
     pub(super) fn check_state(&self) -> Result<(), String> {
-        let encoded = (self.initial)().save()?;
+        let (encoded, verify) = (self.initial)().save()?;
         (self.load)(&encoded)?;
-        Ok(())
+        verify(&encoded)
     }
 }

@@ -124,7 +124,7 @@ impl Machine {
         let load = self.codec.load;
         let encode = move || {
             let meta = applied.meta.clone();
-            let state = applied.state.save()?;
+            let (state, verify) = applied.state.save()?;
             // Release the lock, so that the verification does not delay commands and queries.
             drop(applied);
 
@@ -132,6 +132,7 @@ impl Machine {
                 return Err(format!("snapshot too large: {} bytes (max {MAX_SNAPSHOT})", state.len()));
             }
             load(&state)?;
+            verify(&state)?;
             Ok(Snapshot { meta, snapshot: state })
         };
         spawn_blocking(encode).await.map_err(|error| error.to_string())?

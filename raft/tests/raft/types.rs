@@ -362,3 +362,44 @@ fn command_that_would_be_misread_is_refused_and_a_compatible_change_opens_the_fi
         assert_eq!(handle::<extended::Bank>(&group, 0).read(&(), secs(60)).await.unwrap(), "Transfer(5)");
     });
 }
+
+#[test]
+fn state_that_would_be_misread_is_not_saved_in_a_snapshot() {
+    #[derive(Default, Serialize, Deserialize)]
+    enum Door {
+        #[default]
+        Open,
+        #[serde(skip)]
+        _Moving,
+        Closed,
+        Locked,
+    }
+
+    impl StateMachine for Door {
+        const NAME: &'static str = "door";
+        type Command = ();
+        type Outcome = ();
+        type Query = ();
+        type Answer = ();
+
+        fn apply(&mut self, (): ()) {
+            *self = Self::Closed;
+        }
+
+        fn query(&self, (): ()) {}
+    }
+
+    paused(async {
+        let mut group = Group::<Door>::new(21, 1, 1).await;
+        group.log_size = 2000;
+        group.bootstrap().await;
+        for _ in 0..20 {
+            group.client().write(&(), TIMEOUT).await.unwrap();
+        }
+        let status = group.until(|status| status.voters[0].problem.is_some()).await;
+        assert!(
+            problem(&status, 0).contains("the variant `Closed` is not read back as itself"),
+            "{status:?}"
+        );
+    });
+}

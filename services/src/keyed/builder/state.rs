@@ -36,6 +36,9 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// of the start function before [`Actor::started`] runs. After a panic, the actor continues from its last
     /// saved state. If the actor has fields that cannot be saved, use [`keep_state_with`](Self::keep_state_with).
     ///
+    /// Each changed state is decoded again before it is saved. If that fails, so does the request, and the last saved
+    /// state stays. Keep `Deserialize` and `Drop` free of side effects.
+    ///
     /// A later release can add fields with `#[serde(default)]`. A host that cannot read a state keeps it, and
     /// refuses the key's requests with an error that names the field. Only a state that has never changed can be
     /// evicted instead.

@@ -20,8 +20,8 @@ pub enum Feature {
     /// A `Some` whose content JSON writes as `null`. It is never verified, because one field may read it correctly
     /// while another field of the same type does not.
     #[error(
-        "JSON reads a `Some` around `None`, `()` or `null` back as `None`; use an enum, or a `deserialize_with` function that \
-         tells `null` from a missing field"
+        "JSON reads a `Some` around `None`, `()` or `null` back as `None`; use an enum, or a `deserialize_with` \
+         function that tells `null` from a missing field"
     )]
     NullInSome,
     /// A variant that bincode writes as an index.
@@ -55,11 +55,11 @@ pub struct Features {
 }
 
 thread_local! {
-    /// Some of the keys in `VERIFIED`, each at the index that its key determines.
+    /// Keys that need no further attention, each at the index that its key determines.
     static CACHE: [Cell<u64>; CACHE_LEN] = const { [const { Cell::new(0) }; CACHE_LEN] };
     /// The keys of the features that have survived a round trip. The application's types bound their number.
     static VERIFIED: RefCell<BTreeSet<u64>> = const { RefCell::new(BTreeSet::new()) };
-    /// The part of all keys that stands for the type of the whole value.
+    /// The part of all keys that stands for the type of the whole value. It is 0 outside [`watch`].
     static ROOT: Cell<u64> = const { Cell::new(0) };
     static HAS_UNVERIFIED: Cell<bool> = const { Cell::new(false) };
     static RECORDING: RefCell<Option<Features>> = const { RefCell::new(None) };
@@ -99,6 +99,10 @@ pub(super) fn note<const IS_JSON: bool>(owner: &'static str, feature: Feature) {
 
 #[cold]
 fn note_unverified(key: Option<u64>, owner: &'static str, feature: Feature, is_json: bool) {
+    if ROOT.get() == 0 {
+        return;
+    }
+
     // The thread-locals with destructors are unavailable while the thread exits.
     let _ = RECORDING.try_with(|recording| {
         let is_verified = |key: &u64| VERIFIED.try_with(|keys| keys.borrow().contains(key)) == Ok(true);
@@ -107,10 +111,26 @@ fn note_unverified(key: Option<u64>, owner: &'static str, feature: Feature, is_j
             *features.counts.entry((owner.trim_start_matches('&'), feature)).or_default() += 1;
             features.has_json |= is_json;
             features.keys.extend(key);
+            // Their number does not matter, so the cache can skip further ones.
+            if let (Some(key), Feature::Variant(_) | Feature::Content) = (key, feature) {
+                add_to_cache(key);
+            }
         } else if let Some(key) = key.filter(is_verified) {
-            CACHE.with(|cache| cache[key as usize % CACHE_LEN].set(key));
+            add_to_cache(key);
         } else {
             HAS_UNVERIFIED.set(true);
+        }
+    });
+}
+
+fn add_to_cache(key: u64) {
+    CACHE.with(|cache| cache[key as usize % CACHE_LEN].set(key));
+}
+
+fn clear_cache() {
+    CACHE.with(|cache| {
+        for entry in cache {
+            entry.set(0);
         }
     });
 }
@@ -118,13 +138,10 @@ fn note_unverified(key: Option<u64>, owner: &'static str, feature: Feature, is_j
 impl Features {
     /// Returns all features that `encode` writes, which must not panic. `root` is as in [`watch`].
     pub fn of(root: usize, encode: impl FnOnce()) -> Self {
-        CACHE.with(|cache| {
-            for entry in cache {
-                entry.set(0);
-            }
-        });
         let outer = RECORDING.replace(Some(Self::default()));
+        clear_cache();
         watch(root, encode);
+        clear_cache();
         RECORDING.replace(outer).unwrap_or_default()
     }
 
@@ -153,7 +170,7 @@ impl Features {
     }
 
     /// Lets later values with these features go unchecked on this thread.
-    pub fn mark_verified(mut self) {
-        VERIFIED.with_borrow_mut(|keys| keys.append(&mut self.keys));
+    pub fn mark_verified(self) {
+        VERIFIED.with_borrow_mut(|keys| keys.extend(self.keys));
     }
 }

@@ -71,7 +71,9 @@ fn names_in_a_description_of_0_1_7_are_compared_beside_an_alias() {
 fn enums_that_contain_each_other_do_not_hide_what_follows() {
     macro_rules! tangle {
         ($($name:ident)*) => {$(
-            types! { enum $name { A(Box<A>), B(Box<B>), C(Box<C>), D(Box<D>), E(Box<E>), F(Box<F>), G(Box<G>), H(Box<H>), End } }
+            types! {
+                enum $name { V1(Box<A>), V2(Box<B>), V3(Box<C>), V4(Box<D>), V5(Box<E>), V6(Box<F>), V7(Box<G>), V8(Box<H>), End }
+            }
         )*};
     }
     tangle!(A B C D E F G H);
