@@ -87,9 +87,9 @@ pub trait PeerMessage:
     /// `Services::register` fails. `Cluster::serve` instead keeps the type that was registered first, and
     /// logs both of the conflicting types.
     ///
-    /// A derived `KIND` has no module, so `files::Delete` and `users::Delete` in one crate compile only with an explicit
-    /// `KIND` or another version. If one is in a package's library and the other in its binary, a process that has used
-    /// both types refuses to send or serve them.
+    /// A derived `KIND` has no module, so `files::Delete` and `users::Delete` in one crate compile only with an
+    /// explicit `KIND` or another version. If one is in a package's library and the other in its binary, a process that
+    /// has used both types refuses to send or serve them.
     ///
     /// ```compile_fail,E0428
     /// # use {actix::Message, actix_memberlist::PeerMessage, serde::{Deserialize, Serialize}};

@@ -80,8 +80,8 @@ fn verify<T: Serialize + DeserializeOwned>(
     Ok(())
 }
 
-/// Returns whether a value that was decoded from `len` bytes changes its size in two round trips. A type that normalizes
-/// its values changes them only once, but one that reads another structure than it writes never settles.
+/// Returns whether a value that was decoded from `len` bytes changes its size in two round trips. A type that
+/// normalizes its values changes them only once, but one that reads another structure than it writes never settles.
 fn keeps_changing<T: Serialize + DeserializeOwned>(decoded: &T, len: usize) -> bool {
     let encode = |value: &T| {
         let mut bytes = Vec::new();

@@ -73,7 +73,8 @@ pub enum Difference {
     },
     /// The field is [sealed](Shape::Sealed), and the other type does not have the same.
     #[error(
-        "`{0}` has changed in a way that cannot be checked, because it is recursive, validated or too deep in a large type"
+        "`{0}` has changed in a way that cannot be checked, because it is recursive, validated or too deep in a \
+         large type"
     )]
     Unchecked(String),
 }

@@ -49,7 +49,7 @@ macro_rules! bids {
 types! {
     struct Lot { bids: u32 }
     struct NotedLot { bids: u32, note: Option<String> }
-    struct WideLot { count: u64 }
+    struct WideLot { #[serde(alias = "bids")] count: u64 }
     enum Step { #[default] Pass, Raise }
     enum NotedStep { #[default] Pass, Raise { note: bool } }
     enum Error { #[default] Closed }
@@ -151,7 +151,7 @@ fn keyed_request_whose_nested_result_has_other_fields_is_refused_before_it_runs(
 }
 
 #[test]
-fn result_may_rename_a_field_widen_an_integer_and_gain_a_last_variant() {
+fn result_may_rename_a_field_with_an_alias_widen_an_integer_and_gain_a_last_variant() {
     for target in TARGETS {
         TestCluster::run(1, async |cluster| {
             assert_eq!(ask::<Compatible>(&cluster, target, &Bid::default()).await, HANDLED, "{target:?}");

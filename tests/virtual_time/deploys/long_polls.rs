@@ -23,6 +23,7 @@ use super::worker::both_modes;
 /// Ends the polls, and returns the number of posts.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "u32")]
+#[peer_message(kind = "long_polls.Post/1")]
 struct Post;
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]

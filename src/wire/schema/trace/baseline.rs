@@ -1,4 +1,5 @@
-//! The passes and samples of 0.1.7, which yield the baseline schema of a [description](crate::wire::schema::description).
+//! The passes and samples of 0.1.7, which yield the baseline schema of a
+//! [description](crate::wire::schema::description).
 //!
 //! Any change here makes 0.1.7 refuse unchanged types. Its trace ends at a value for which the type rejects all
 //! samples, and resumes only after an [opaque](super::OPAQUE) struct.

@@ -572,13 +572,13 @@ pub(super) fn in_both_within<F: Future<Output = ()>>(max_bytes: u64, test: impl 
 /// The flag in the length of an upload's KIND.
 pub(super) const HAS_SCHEMA: u8 = 0x80;
 
-/// Encodes the head and the schema of an upload from the malicious member to the node. The schema is unreadable, so
-/// the node accepts any type.
+/// Encodes the head and the schema of an upload from the malicious member to the node. The schema has no name and two
+/// unknown shapes, so the node accepts any type.
 pub(super) fn upload(scenario: &AttackScenario, kind: &str, head: &impl Serialize) -> Vec<u8> {
     let address =
         codec::encode_address(&PayloadAddress::Direct { from: scenario.id.clone(), to: scenario.node_id() });
     let head = [&address[..], &[kind.len() as u8 | HAS_SCHEMA], kind.as_bytes(), &payload(head)].concat();
-    [framed(&head), framed(b"?")].concat()
+    [framed(&head), framed(&[0; 3])].concat()
 }
 
 /// Begins an upload, and returns the node's receipt.

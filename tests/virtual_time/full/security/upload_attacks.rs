@@ -32,6 +32,18 @@ fn malicious_uploads_use_bounded_memory_and_time() {
     });
 }
 
+#[test]
+fn upload_with_an_unreadable_schema_is_refused() {
+    in_both(|mut scenario| async move {
+        let mut first = upload(&scenario, Store::KIND, &Store { read: true });
+        *first.last_mut().unwrap() = u8::MAX;
+
+        let mut line = scenario.open(StreamKind::Upload).await;
+        line.write(&first).await.unwrap();
+        assert_eq!(line.frame().await.unwrap(), [codec::encode_receipt(Receipt::Undecodable)]);
+    });
+}
+
 /// The node closes an upload whose first frame is malformed.
 async fn send_malformed_heads(scenario: &mut AttackScenario) {
     let address =

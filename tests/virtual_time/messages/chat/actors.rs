@@ -12,18 +12,18 @@ use serde::{Deserialize, Serialize};
 #[rtype(result = "()")]
 #[peer_message(json)]
 enum ToRoom {
-    Join(Address<Line>),
+    Join(Address<ChatLine>),
     Post(String),
 }
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
-#[peer_message(json, kind = "actors.Line/1")]
-struct Line(String);
+#[peer_message(json)]
+struct ChatLine(String);
 
 struct Room {
     node: Cluster,
-    sessions: HashMap<Address<Line>, Recipient<Line>>,
+    sessions: HashMap<Address<ChatLine>, Recipient<ChatLine>>,
 }
 
 impl Actor for Room {
@@ -46,7 +46,7 @@ impl Handler<ToRoom> for Room {
             }
             ToRoom::Post(text) => {
                 for session in self.sessions.values() {
-                    session.do_send(Line(text.clone()));
+                    session.do_send(ChatLine(text.clone()));
                 }
             }
         }
@@ -57,7 +57,7 @@ struct Session {
     node: Cluster,
     services: Services,
     room: Recipient<ToRoom>,
-    exposed: Option<Exposed<Line>>,
+    exposed: Option<Exposed<ChatLine>>,
 }
 
 impl Session {
@@ -106,10 +106,10 @@ impl Handler<NodeEvent> for Session {
     }
 }
 
-impl Handler<Line> for Session {
+impl Handler<ChatLine> for Session {
     type Result = ();
 
-    fn handle(&mut self, Line(text): Line, _: &mut Context<Self>) {
+    fn handle(&mut self, ChatLine(text): ChatLine, _: &mut Context<Self>) {
         println!("{text}");
     }
 }

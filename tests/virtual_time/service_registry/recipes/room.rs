@@ -23,7 +23,7 @@ pub struct Line {
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "u64")]
-#[peer_message(json, kind = "room.Post/1")]
+#[peer_message(json)]
 struct Post(String);
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]

@@ -244,7 +244,7 @@ impl ReceivedTypes {
         compatibility
     }
 
-    /// A peer sends no schema for the library's own raw messages, and for any type that exceeds the connection's limits.
+    /// A peer sends no schema for the library's raw messages, or for a type beyond the connection's limits.
     fn compatibility_without_schema(&self, core: &Core, served: &MessageType) -> Compatibility {
         if self.has_room_for_any_schema() {
             return Compatibility::All;
