@@ -7,7 +7,7 @@ declare -A targets=()
 
 # Each code block becomes a file, which is an example, and can also be a module of the example `all_blocks`.
 add_code_blocks() {
-    local documents file
+    local documents file name
     mkdir -p new/manual/examples
     cp "$here/tests/released/manual.toml" new/manual/Cargo.toml
     mapfile -t documents < <(cd baseline && {
@@ -19,8 +19,9 @@ add_code_blocks() {
     for file in baseline/tests/repository/guide/*.rs; do cp "$file" "new/manual/examples/guide_${file##*/}"; done
 
     for file in new/manual/examples/*.rs; do
-        file=${file##*/}
-        blocks+=("${file%.rs}")
+        name=$(basename "$file" .rs)
+        # Two blocks may derive the same KIND, which is an error within one crate.
+        if grep -q 'derive(.*PeerMessage' "$file"; then targets[$name]="--example $name"; else blocks+=("$name"); fi
     done
 }
 
@@ -106,5 +107,5 @@ manual() {
     [[ -z $missing ]] || fail "These features of the baseline no longer exist: ${missing//$'\n'/, }. $advice"
 
     for program in $breaks; do check_break "$program"; done
-    echo "The baseline's ${#blocks[@]} code blocks and ${#targets[@]} larger programs compile. Listed breaks: $(wc -w <<<"$breaks")."
+    echo "The baseline's $((${#blocks[@]} + ${#targets[@]})) code blocks and programs compile. Listed breaks: $(wc -w <<<"$breaks")."
 }

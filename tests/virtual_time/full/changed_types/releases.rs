@@ -39,11 +39,13 @@ structs! {
     Flattened { id: Option<u32>, #[serde(flatten)] ends: Ends }
     FlattenedRenamed { #[serde(rename = "key")] id: Option<u32>, #[serde(flatten)] ends: Ends }
     Ends { source: u32, target: u32 }
-    Grant { role: Role, leaf: Leaf }
-    GrantInserted { role: RoleInserted, leaf: Leaf }
+    Grant { rank: Rank, leaf: Leaf }
+    GrantInserted { rank: RankInserted, leaf: Leaf }
 }
 
 enums! {
+    Rank { Viewer, Editor, Admin }
+    RankInserted { Guest, Viewer, Editor, Admin }
     Role { Viewer, Editor { leaf: Leaf, level: u32 }, Admin }
     RoleAppended { Viewer, Editor { leaf: Leaf, level: u32 }, Admin, Owner }
     RoleInserted { Viewer, Guest, Editor { leaf: Leaf, level: u32 }, Admin }
