@@ -39,7 +39,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     // Follow each peer's membership events from the moment when the cluster is complete.
     let mut event_streams = Vec::new();
     for peer in &peers {
-        assert!(peer.ready(Until::Members(3), TIMEOUT).await?, "the cluster has not formed");
+        assert!(peer.ready(Until::Members(3), TIMEOUT).await?.is_met(), "the cluster has not formed");
         let (subscriber, mut events) = channel();
         peer.subscribe(subscriber, Replay::Snapshot)?.detach();
         let _snapshot = events.recv().await;

@@ -7,7 +7,7 @@ use crate::membership::{VersionRange, Versions, check_name};
 
 pub mod address;
 mod cidr;
-mod fields;
+pub(crate) mod fields;
 mod file;
 mod network;
 pub mod parse;
@@ -234,7 +234,7 @@ impl Config {
     }
 
     fn check_restart_policy(&self) -> Result<(), ConfigError> {
-        let restarts = &self.restarts;
+        let restarts = self.restarts.clone().with_limit();
         check_range("restarts.immediate", restarts.immediate, 0..=1000)?;
         check_range("restarts.delayed_before_all", restarts.delayed_before_all, 1..=1000)?;
 

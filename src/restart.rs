@@ -1,6 +1,6 @@
 //! The restart policy for actors that panic.
 //!
-//! Repeated panics escalate through four steps. With the default policy:
+//! Repeated panics escalate through four steps. With the [escalating](RestartPolicy::escalating) policy:
 //!
 //! 1. The actor restarts immediately.
 //! 2. From the fourth panic within 1 s, the actor restarts after a backoff that doubles from 10 ms
@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::internal::Backoff;
 
-/// The thresholds at which restarts of panicking actors escalate. Fields omitted from a configuration file
-/// keep their defaults.
+/// The thresholds at which restarts of panicking actors escalate. The default is [`forever`](Self::forever), and fields
+/// that a configuration file omits keep their defaults.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RestartPolicy {
@@ -37,7 +37,7 @@ pub struct RestartPolicy {
     #[serde(with = "crate::config::span")]
     pub quiet: Duration,
     /// Number of delayed restarts allowed across all actors within `escalation_window`. If this limit is
-    /// exceeded, all actors are restarted. Default: 10.
+    /// exceeded, all actors are restarted. Default: `u32::MAX`, which means no limit.
     pub delayed_before_all: u32,
     /// The period over which delayed restarts are counted. If all actors would have to be restarted for a
     /// second time within this period, the supervisor gives up. Default: 60 s.
@@ -47,6 +47,14 @@ pub struct RestartPolicy {
 
 impl Default for RestartPolicy {
     fn default() -> Self {
+        Self::forever()
+    }
+}
+
+impl RestartPolicy {
+    /// Returns the policy of the node's own actors, which gives up after a few seconds of panics. Its
+    /// `delayed_before_all` is 10.
+    pub fn escalating() -> Self {
         Self {
             enabled: true,
             immediate: 3,
@@ -58,24 +66,30 @@ impl Default for RestartPolicy {
             escalation_window: Duration::from_secs(60),
         }
     }
-}
 
-impl RestartPolicy {
-    /// Returns a policy that restarts an actor any number of times, with the default backoff, and never restarts or
-    /// stops its siblings. Use this policy for the application's actors, because the default policy gives up during an
-    /// outage of a few seconds.
+    /// Returns the default policy, which restarts an actor any number of times, and never restarts or stops its siblings.
     ///
     /// The backoff returns to `first_delay` whenever one of the actor's handlers returns, so occasional bad messages
     /// hardly delay the good ones. An actor that keeps panicking can then restart about 100 times a second.
     ///
     /// These rules apply to every enabled policy whose `delayed_before_all` is `u32::MAX`.
     pub fn forever() -> Self {
-        Self { delayed_before_all: u32::MAX, ..Self::default() }
+        Self { delayed_before_all: u32::MAX, ..Self::escalating() }
+    }
+
+    /// Returns this policy as it applies to the node's own actors, whose restarts always have a limit.
+    #[must_use]
+    pub fn with_limit(self) -> Self {
+        if self.delayed_before_all == u32::MAX {
+            Self { delayed_before_all: Self::escalating().delayed_before_all, ..self }
+        } else {
+            self
+        }
     }
 
     /// Returns a policy that never restarts an actor.
     pub fn never() -> Self {
-        Self { enabled: false, ..Self::default() }
+        Self { enabled: false, ..Self::escalating() }
     }
 }
 
@@ -189,7 +203,7 @@ mod tests {
     #[test]
     fn fourth_panic_in_a_second_is_delayed() {
         let (mut escalation, mut history, now) =
-            (RestartEscalation::new(RestartPolicy::default()), PanicHistory::default(), Instant::now());
+            (RestartEscalation::new(RestartPolicy::escalating()), PanicHistory::default(), Instant::now());
         for _ in 0..3 {
             assert_eq!(escalation.panicked(&mut history, now), RestartDecision::Now);
         }
@@ -199,7 +213,7 @@ mod tests {
     #[test]
     fn panics_a_third_of_a_second_apart_never_wait() {
         let (mut escalation, mut history, mut now) =
-            (RestartEscalation::new(RestartPolicy::default()), PanicHistory::default(), Instant::now());
+            (RestartEscalation::new(RestartPolicy::escalating()), PanicHistory::default(), Instant::now());
         for _ in 0..1000 {
             assert_eq!(escalation.panicked(&mut history, now), RestartDecision::Now);
             now += ms(334);
@@ -208,7 +222,7 @@ mod tests {
 
     #[test]
     fn backoff_doubles_and_resets_after_quiet_period() {
-        let policy = RestartPolicy { immediate: 0, delayed_before_all: 100, ..RestartPolicy::default() };
+        let policy = RestartPolicy { immediate: 0, delayed_before_all: 100, ..RestartPolicy::escalating() };
         let (mut escalation, mut history, mut now) =
             (RestartEscalation::new(policy), PanicHistory::default(), Instant::now());
         for delay in [10, 20, 40, 80, 160, 320, 640, 1000, 1000] {
@@ -222,7 +236,7 @@ mod tests {
     #[test]
     fn progress_resets_the_backoff_only_if_the_policy_never_gives_up() {
         for (delayed_before_all, delays) in [(u32::MAX, [10, 10, 10]), (u32::MAX - 1, [10, 20, 40])] {
-            let policy = RestartPolicy { immediate: 0, delayed_before_all, ..RestartPolicy::default() };
+            let policy = RestartPolicy { immediate: 0, delayed_before_all, ..RestartPolicy::escalating() };
             let mut escalation = RestartEscalation::new(policy);
             let mut history = PanicHistory::default();
             for delay in delays {
@@ -237,7 +251,7 @@ mod tests {
 
     #[test]
     fn delayed_restarts_escalate_to_restart_all_then_give_up() {
-        let policy = RestartPolicy { immediate: 0, ..RestartPolicy::default() };
+        let policy = RestartPolicy { immediate: 0, ..RestartPolicy::escalating() };
         let (mut escalation, mut now) = (RestartEscalation::new(policy), Instant::now());
         let mut records = [PanicHistory::default(), PanicHistory::default()];
         let mut seen = Vec::new();
@@ -253,7 +267,7 @@ mod tests {
 
     #[test]
     fn a_second_restart_of_all_after_more_than_a_minute_does_not_give_up() {
-        let policy = RestartPolicy { immediate: 0, ..RestartPolicy::default() };
+        let policy = RestartPolicy { immediate: 0, ..RestartPolicy::escalating() };
         let (mut escalation, mut history, now) =
             (RestartEscalation::new(policy), PanicHistory::default(), Instant::now());
         let late = now + ms(61_000);

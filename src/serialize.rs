@@ -60,8 +60,8 @@ fn format_run(id: &NodeId) -> String {
 }
 
 /// Serializes as
-/// `{"name":"n4","addr":"10.0.0.4:7946","state":"dead","seconds_in_state":130.2,"tags":{"role":"web"},"meta":"v2",
-/// "incarnation":3,"run":"00c5b1f20a7d93e4","protocol_version":1,"delegate_version":0}`.
+/// `{"name":"n4","addr":"10.0.0.4:7946","state":"dead","seconds_in_state":130.2,"phase":"serving","tags":{"role":"web"},
+/// "meta":"v2","incarnation":3,"run":"00c5b1f20a7d93e4","protocol_version":1,"delegate_version":0}`.
 ///
 /// If the member's start time is known, `started` holds it as Unix time in seconds. Metadata that is not
 /// UTF-8 is in `meta_hex` instead of `meta`. Both keys are omitted if the metadata is empty.
@@ -72,6 +72,7 @@ impl Serialize for Member {
         member.serialize_entry("addr", &self.addr)?;
         member.serialize_entry("state", &self.state)?;
         member.serialize_entry("seconds_in_state", &elapsed_seconds(self.since))?;
+        member.serialize_entry("phase", &format_args!("{}", self.phase()))?;
         member.serialize_entry("tags", self.tags())?;
 
         match str::from_utf8(self.meta()) {
@@ -225,7 +226,7 @@ mod tests {
             value,
             json!({
                 "name": "n4", "addr": "10.0.0.4:7946", "state": "dead", "tags": { "role": "web" }, "incarnation": 3,
-                "run": "000000000000c5b1", "protocol_version": 1, "delegate_version": 0,
+                "run": "000000000000c5b1", "protocol_version": 1, "delegate_version": 0, "phase": "serving",
             })
         );
         assert!((130.2..190.0).contains(&seconds), "{seconds}");

@@ -124,6 +124,7 @@ pub mod testing;
 pub use self::assembly::builder::{ClusterBuilder, DEFAULT_PORT};
 pub use self::assembly::environment::EnvError;
 pub use self::cluster::fanout::Select;
+pub use self::cluster::ring::Ring;
 #[cfg(any(feature = "actix-web", feature = "axum"))]
 pub use self::cluster::shutdown::listener::HttpListener;
 pub use self::cluster::shutdown::{GracefulShutdown, ShutdownError};
@@ -171,7 +172,7 @@ pub use memberlist_protocol::config;
 pub use memberlist_protocol::config::Config;
 pub use memberlist_protocol::config::address::{AddressError, BindAddr, Seed};
 pub use memberlist_protocol::keyring::Key;
-pub use memberlist_protocol::membership::{Member, MemberState, NodeId, View};
+pub use memberlist_protocol::membership::{Member, MemberState, NodeId, Phase, View};
 pub use memberlist_protocol::wire::Wire;
 
 // Examples in the manual and in this reference import these items from the root. Their pages are in their modules.
@@ -211,7 +212,7 @@ pub mod delegate_hooks {
 /// Details about members: their suspicions, versions and probes, and the errors of an update.
 pub mod member_info {
     pub use crate::public_types::errors::{MemberError, UpdateError};
-    pub use crate::public_types::join_state::Condition;
+    pub use crate::public_types::join_state::{Condition, Reached};
     pub use memberlist_protocol::detector::round_trip::ProbeStats;
     pub use memberlist_protocol::membership::accusation::{AccusationOutcome, MemberAccusations};
     pub use memberlist_protocol::membership::member::Sparse;

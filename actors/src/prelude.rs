@@ -9,8 +9,8 @@
 //! - [`Key`](crate::Key) and [`Subscription`](crate::Subscription), which are common in cookie libraries and in an
 //!   application's database entities.
 //! - [`Select`](crate::Select), which the prelude of SeaORM has too.
-//! - [`Address`](crate::Address), [`Exposed`](crate::Exposed) and [`Remote`](crate::Remote), which are common words
-//!   in an application's own types.
+//! - [`Address`](crate::Address), [`Exposed`](crate::Exposed), [`Phase`](crate::Phase), [`Remote`](crate::Remote) and
+//!   [`Ring`](crate::Ring), which are common words in an application's own types.
 
 #[cfg(feature = "testing")]
 #[doc(no_inline)]

@@ -84,14 +84,13 @@ impl Admin {
     /// Returns [`Stopped`] if the node has stopped. The same error is returned if the thread cannot be started, and
     /// the log then has the cause.
     pub fn new(node: &Cluster) -> Result<Self, Stopped> {
-        let awaits_startup = false;
         if System::is_registered() {
-            return Self::create(node, awaits_startup);
+            return Self::create(node);
         }
 
         let node = node.clone();
         let started = start_system("admin", move || {
-            let admin = Self::create(&node, awaits_startup);
+            let admin = Self::create(&node);
             let run_until = stopped(&node);
             (admin, run_until)
         });
@@ -104,13 +103,11 @@ impl Admin {
         }
     }
 
-    /// Creates the routes, and starts their actors on the current arbiter. If `awaits_startup` is true, `/readyz`
-    /// fails until the application's startup is over.
-    pub(crate) fn create(node: &Cluster, awaits_startup: bool) -> Result<Self, Stopped> {
+    /// Creates the routes, and starts their actors on the current arbiter.
+    pub(crate) fn create(node: &Cluster) -> Result<Self, Stopped> {
         let state = Arc::new(AdminState {
             node: node.clone(),
             data: ClusterData::new(node),
-            awaits_startup,
             exporter: Exporter::new(),
             history: history::record(node)?,
             stream_permits: StreamPermits::new(MAX_STREAMS),

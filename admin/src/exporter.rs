@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use actix_memberlist::Cluster;
-use actix_memberlist::internal::Probe;
+use actix_memberlist::internal::is_drained;
 use actix_memberlist::metrics::v0_25::{Reporter, describe};
 use actix_memberlist::metrics::{Metrics, Sample, Value, histograms};
 use metrics::{Gauge, Label, counter, describe_gauge, gauge};
@@ -37,9 +37,9 @@ impl Exporter {
     }
 
     /// Renders the current values. `reach` has the results of the node's tests of the network paths to its peers.
-    pub(crate) fn render(&self, node: &Cluster, reach: &Reach, probe: &Probe) -> String {
+    pub(crate) fn render(&self, node: &Cluster, reach: &Reach) -> String {
         let mut text = self.render_metrics(node.metrics());
-        text += &render_admin_gauges(node, reach, probe);
+        text += &render_admin_gauges(node, reach);
         text
     }
 
@@ -80,7 +80,7 @@ fn without_invalid_names(text: &str) -> String {
 
 /// Renders the metrics that only the admin routes have. A new recorder is created for each scrape, so that the
 /// series of a network path disappears with its problem.
-fn render_admin_gauges(node: &Cluster, reach: &Reach, probe: &Probe) -> String {
+fn render_admin_gauges(node: &Cluster, reach: &Reach) -> String {
     let recorder = PrometheusBuilder::new().build_recorder();
     let view = node.view();
 
@@ -91,8 +91,8 @@ fn render_admin_gauges(node: &Cluster, reach: &Reach, probe: &Probe) -> String {
         describe_gauge!("memberlist_ready", "1 while the readiness probe passes");
         describe_gauge!("memberlist_drained", "1 while the node is drained");
 
-        gauge!("memberlist_ready").set(u8::from(probe.is_ready()));
-        gauge!("memberlist_drained").set(u8::from(probe.is_drained));
+        gauge!("memberlist_ready").set(u8::from(node.readiness().is_ready()));
+        gauge!("memberlist_drained").set(u8::from(is_drained(node)));
         record_path_failures(view.local().name(), reach);
 
         let unix_time = node.now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();

@@ -3,7 +3,7 @@
 //! A node puts these reasons into the status report that it sends to peers, and `doctor` shows them. A node is
 //! drained if an operator has taken it out of service with `memberlist drain`.
 
-use actix_memberlist::internal::{Eligibility, JoinHealth, Probe, eligibility, is_new, join_health};
+use actix_memberlist::internal::{Eligibility, JoinHealth, is_new, join_health, peek_eligibility};
 use actix_memberlist::{Cluster, Readiness};
 use serde::{Deserialize, Serialize};
 
@@ -23,11 +23,8 @@ pub(crate) struct ProbeReport {
 }
 
 /// Returns whether a replica is unready only because it has not been running for long.
-pub(crate) fn is_starting(node: &Cluster, probe: &Probe) -> bool {
-    if probe.is_drained {
-        return false;
-    }
-    match probe.readiness {
+pub(crate) fn is_starting(node: &Cluster, readiness: &Readiness) -> bool {
+    match readiness {
         Readiness::NotJoined(_) => join_health(node) == JoinHealth::Starting,
         Readiness::Waiting(_) => is_new(node),
         _ => false,
@@ -35,24 +32,12 @@ pub(crate) fn is_starting(node: &Cluster, probe: &Probe) -> bool {
 }
 
 /// Returns why the probe fails, or `None` if it passes.
-pub(crate) fn why_unready(probe: &Probe) -> Option<String> {
-    if probe.is_drained { Some(DRAINED.to_owned()) } else { unready_reason(&probe.readiness) }
+pub(crate) fn why_unready(readiness: &Readiness) -> Option<String> {
+    if readiness.is_ready() { None } else { Some(readiness.to_string()) }
 }
 
 /// Returns why the node gets no keyed actors, singletons or jobs, or `None` if it is eligible.
 pub(crate) fn why_no_work(node: &Cluster) -> Option<String> {
-    match eligibility(node) {
-        Eligibility::Eligible => None,
-        Eligibility::Drained => Some(DRAINED.to_owned()),
-        Eligibility::Stopping | Eligibility::Starting | Eligibility::Joining => {
-            let awaits_startup = true;
-            // The probe runs the pending readiness checks. If the last of them passes now, there is no reason.
-            let probe = Probe::of(node, awaits_startup);
-            unready_reason(&probe.readiness)
-        }
-    }
-}
-
-fn unready_reason(readiness: &Readiness) -> Option<String> {
-    if readiness.is_ready() { None } else { Some(readiness.to_string()) }
+    // The probe runs the pending readiness checks. If the last of them passes now, there is no reason.
+    if peek_eligibility(node) == Eligibility::Eligible { None } else { why_unready(&node.readiness()) }
 }

@@ -45,8 +45,8 @@ const RESTART_DELAY: Duration = Duration::from_secs(5);
 /// | `MEMBERLIST_TOKEN` | the token for HTTP clients, required unless the address is loopback | none |
 /// | `MEMBERLIST_TOKEN_FILE` | a file that contains the token; overrides `MEMBERLIST_TOKEN` | none |
 ///
-/// If the application has a [`GracefulShutdown`](actix_memberlist::GracefulShutdown), `/readyz` fails until its
-/// startup is over.
+/// Start the server before the application's [startup](actix_memberlist::GracefulShutdown::startup), so that `/livez`
+/// and the commands respond while that startup waits for the cluster.
 ///
 /// A socket that cannot be created does not stop the application. The server logs a warning, and tries again
 /// every five seconds. Windows has no socket.
@@ -98,8 +98,7 @@ impl AdminServer {
         let (admin_sender, admin_receiver) = mpsc::channel();
         let (stop_sender, stop) = watch::channel(false);
         let run = async move || {
-            let awaits_startup = true;
-            let admin = Admin::create(&node, awaits_startup);
+            let admin = Admin::create(&node);
             let _ = admin_sender.send(admin.clone());
             let Ok(admin) = admin else { return };
             let serving = Serving { admin, access: settings.access.clone(), stop };

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use actix_memberlist::Cluster;
-use actix_memberlist::internal::{Probe, RequestedShutdown, lock};
+use actix_memberlist::internal::{RequestedShutdown, lock};
 use tokio::sync::{Notify, Semaphore, watch};
 
 use crate::clock::now;
@@ -49,9 +49,6 @@ impl StreamPermits {
 pub(crate) struct AdminState {
     pub(crate) node: Cluster,
     pub(crate) data: ClusterData,
-    /// Whether `/readyz` waits for the end of the application's startup. Routes on the application's own server
-    /// do not wait, because such an application may call `GracefulShutdown::run` only when it stops.
-    pub(crate) awaits_startup: bool,
     pub(crate) exporter: Exporter,
     pub(crate) history: watch::Receiver<History>,
     pub(crate) stream_permits: StreamPermits,
@@ -80,19 +77,14 @@ impl AdminState {
         lock(&self.allowed_hosts).iter().any(|allowed| allowed.eq_ignore_ascii_case(host))
     }
 
-    /// Runs the readiness probe.
-    pub(crate) fn probe(&self) -> Probe {
-        Probe::of(&self.node, self.awaits_startup)
-    }
-
     /// Runs the readiness probe, and records whether its result has changed.
     pub(crate) fn record_probe(&self) -> ProbeReport {
-        let probe = self.probe();
-        let seconds = self.onsets().record_probe(&probe, now());
+        let readiness = self.node.readiness();
+        let seconds = self.onsets().record_probe(&readiness, now());
         ProbeReport {
-            unready: why_unready(&probe),
+            unready: why_unready(&readiness),
             seconds: Some(seconds),
-            is_starting: is_starting(&self.node, &probe),
+            is_starting: is_starting(&self.node, &readiness),
         }
     }
 

@@ -1,5 +1,5 @@
-# The web service as a Deployment. Build its image from the Containerfile in this directory, and create the cluster's key:
-#   kubectl create secret generic web-service --from-literal=key="$(openssl rand -hex 32)"
+# The web service as a Deployment. Build its image from the Containerfile in this directory, and create the secrets:
+#   kubectl create secret generic web-service --from-literal=key="$(openssl rand -hex 32)" --from-literal=token="$(openssl rand -hex 32)"
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -50,23 +50,22 @@ spec:
             - { name: MEMBERLIST_MACHINE, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
             - { name: MEMBERLIST_JOIN, value: "web-service-peers:7946" }
             - { name: MEMBERLIST_KEY, valueFrom: { secretKeyRef: { name: web-service, key: key } } }
+            - { name: MEMBERLIST_HTTP, value: "0.0.0.0:8946" }
+            - { name: MEMBERLIST_TOKEN, valueFrom: { secretKeyRef: { name: web-service, key: token } } }
             - { name: MEMBERLIST_SHUTDOWN_DEADLINE, value: 15s }
             # A lost pod never returns under its name, so it should not count as a dead member for three days.
             - { name: MEMBERLIST_DEAD_RETENTION, value: 1h }
-            # In a cluster with only IPv6, use "[::]:8080".
+            # In a cluster with only IPv6, use "[::]" here and in MEMBERLIST_HTTP.
             - { name: HTTP_ADDR, value: "0.0.0.0:8080" }
             - { name: DATA_DIR, value: /data }
           ports:
             - { name: http, containerPort: 8080 }
+            - { name: admin, containerPort: 8946 }
             - { name: gossip-tcp, containerPort: 7946, protocol: TCP }
             - { name: gossip-udp, containerPort: 7946, protocol: UDP }
-          # Opening the shared maps can take ten seconds if no peer answers.
-          startupProbe:
-            httpGet: { path: /livez, port: http }
-            periodSeconds: 1
-            failureThreshold: 60
+          # The admin server also answers while the startup waits for the cluster.
           livenessProbe:
-            httpGet: { path: /livez, port: http }
+            httpGet: { path: /livez, port: admin }
             periodSeconds: 10
             timeoutSeconds: 5
           readinessProbe:

@@ -25,7 +25,7 @@ const BUILDER_OPTIONS: [&str; 13] = [
 /// Returns the error message for an unknown field, suggesting a similar name if there is one.
 fn unknown(field: &str, fields: &[&str]) -> String {
     let field = crate::util::text::name(field).to_string();
-    match closest_name(&field, fields) {
+    match closest_name(&field, fields.iter().chain(&BUILDER_OPTIONS).copied()) {
         Some(name) if fields.contains(&name) => format!("unknown field `{field}`: did you mean `{name}`?"),
         Some(name) => {
             format!("unknown field `{field}`: `{name}` is not a setting; set it on the cluster builder")
@@ -38,14 +38,14 @@ fn unknown(field: &str, fields: &[&str]) -> String {
     }
 }
 
-/// Returns the setting or builder option that is closest to `field`, if at most a third of the letters differ.
-fn closest_name<'a>(field: &str, fields: &[&'a str]) -> Option<&'a str> {
+/// Returns the one of `names` that is closest to `field`, if at most a third of the letters differ.
+pub fn closest_name<'a>(field: &str, names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     // Other tools write `ProbeInterval` or `probe-interval`.
     let normalize = |name: &str| name.replace(['_', '-'], "").to_lowercase();
     let field = normalize(field);
     let distance_to = |name: &str| strsim::osa_distance(&normalize(name), &field);
 
-    let closest = fields.iter().chain(&BUILDER_OPTIONS).min_by_key(|name| distance_to(name))?;
+    let closest = names.min_by_key(|name| distance_to(name))?;
     (distance_to(closest) <= field.chars().count() / 3).then_some(closest)
 }
 

@@ -88,7 +88,7 @@ impl From<Nested<VersionRange>> for VersionRange {
 
 impl From<Nested<RestartPolicy>> for RestartPolicy {
     fn from(part: Nested<Self>) -> Self {
-        part.0
+        part.0.with_limit()
     }
 }
 
@@ -111,7 +111,7 @@ mod tests {
         let expected = Config {
             probe_interval: Duration::from_millis(7500),
             gossip_nodes: 5,
-            restarts: RestartPolicy { immediate: 9, ..RestartPolicy::default() },
+            restarts: RestartPolicy { immediate: 9, ..RestartPolicy::escalating() },
             ..Config::wan()
         };
         assert_eq!(read(some), Ok(expected));

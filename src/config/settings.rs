@@ -690,8 +690,10 @@ settings! {
     /// Range: 10 ms to 1 min. Default: 1 s.
     #[serde(with = "crate::config::span")]
     stall_after: Duration as Span = secs(1) => ms(10)..=secs(60);
-    /// The supervisor's policy for restarting actors that panic.
-    restarts: RestartPolicy as Nested<RestartPolicy> = RestartPolicy::default();
+    /// The supervisor's policy for restarting actors that panic. A `delayed_before_all` without a limit counts as 10.
+    ///
+    /// Default: [`RestartPolicy::escalating`].
+    restarts: RestartPolicy as Nested<RestartPolicy> = RestartPolicy::escalating();
 }
 
 impl<'de> Deserialize<'de> for Config {

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use rand::{Rng, RngExt};
 
 use crate::membership::Name;
+use crate::membership::phase::{PHASE_TAG_LEN, Phase};
 use crate::membership::tags::START_TAG_LEN;
 
 #[doc(no_inline)]
@@ -171,11 +172,18 @@ pub struct Member {
     pub versions: Versions,
     /// The time at which the local node last saw the member's state change.
     pub since: Instant,
-    /// Whether the IPv4 address was received in its 16-byte mapped form. HashiCorp's wire format treats the
-    /// 4-byte and 16-byte forms as different addresses.
-    pub(crate) is_ipv4_mapped: bool,
+    pub(crate) wire_detail: WireDetail,
     /// The time at which the member started, in seconds since the Unix epoch, or 0 if unknown.
     pub(crate) started: u32,
+}
+
+/// The part of a record that only one of the wire protocols has. Sharing a byte keeps every record eight bytes smaller.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum WireDetail {
+    Phase(Phase),
+    /// The IPv4 address was received in its 16-byte mapped form. HashiCorp's wire format treats the 4-byte and 16-byte
+    /// forms as different addresses.
+    Ipv4Mapped,
 }
 
 impl Member {
@@ -190,7 +198,7 @@ impl Member {
             meta: Sparse::default(),
             versions: Versions::CURRENT,
             since: now,
-            is_ipv4_mapped: false,
+            wire_detail: WireDetail::Phase(Phase::Serving),
             started: 0,
         }
     }
@@ -220,11 +228,28 @@ impl Member {
         if has_space && !self.tags.contains_key("") { self.started } else { 0 }
     }
 
+    /// Returns whether the member's application is starting, serving or leaving. Each change is an `Updated` event.
+    ///
+    /// A member counts as serving if it runs 0.1.7 or HashiCorp's wire protocol, and may do so if its tags and metadata
+    /// exceed 479 bytes.
+    pub fn phase(&self) -> Phase {
+        match self.wire_detail {
+            WireDetail::Phase(phase) => phase,
+            WireDetail::Ipv4Mapped => Phase::Serving,
+        }
+    }
+
+    /// Sets the member's phase.
+    #[must_use]
+    pub fn with_phase(self, phase: Phase) -> Self {
+        Self { wire_detail: WireDetail::Phase(phase), ..self }
+    }
+
     /// Returns the member's address as it was received. An IPv4 address that arrived in IPv4-mapped IPv6 form
     /// is returned in that form.
     pub(crate) fn addr_as_received(&self) -> SocketAddr {
-        match self.addr.ip() {
-            IpAddr::V4(ip) if self.is_ipv4_mapped => (ip.to_ipv6_mapped(), self.addr.port()).into(),
+        match (self.addr.ip(), self.wire_detail) {
+            (IpAddr::V4(ip), WireDetail::Ipv4Mapped) => (ip.to_ipv6_mapped(), self.addr.port()).into(),
             _ => self.addr,
         }
     }
@@ -251,9 +276,16 @@ impl Member {
 }
 
 impl PackedTags {
-    /// Packs a member's tags and start time for broadcasting.
+    /// Packs a member's tags, start time and phase for broadcasting.
     pub(crate) fn of(member: &Member) -> Self {
-        Self::pack(&member.tags).with_start(member.start())
+        let has_space = || meta_len(&member.meta, &member.tags) + START_TAG_LEN + PHASE_TAG_LEN <= MAX_META;
+        let packed = match member.phase() {
+            phase @ (Phase::Starting | Phase::Leaving) if has_space() => {
+                Self::pack(&phase.add_to(member.tags().clone()))
+            }
+            _ => Self::pack(&member.tags),
+        };
+        packed.with_start(member.start())
     }
 }
 

@@ -10,7 +10,10 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
-use crate::membership::{Evidence, Member, MemberState, Name, NodeId, PackedTags, Versions, canonical};
+use crate::membership::member::WireDetail;
+use crate::membership::{
+    Evidence, Member, MemberState, Name, NodeId, PackedTags, Phase, Versions, canonical,
+};
 use crate::wire::bundle::Bundle;
 
 pub use super::bundle::MAX_KIND;
@@ -183,9 +186,14 @@ impl Alive {
     /// Converts this message into a member that has been alive since `since`.
     pub fn into_member(self, since: Instant) -> Member {
         let mut member = Member::new(self.id, canonical(self.addr), self.incarnation, since);
+        let mut tags = self.tags.unpack();
         // The addresses differ if the message has an IPv4 address in its 16-byte, IPv6-mapped form.
-        member.is_ipv4_mapped = self.addr != member.addr;
-        member.tags = self.tags.unpack().into();
+        member.wire_detail = if self.addr == member.addr {
+            WireDetail::Phase(Phase::take_from(&mut tags))
+        } else {
+            WireDetail::Ipv4Mapped
+        };
+        member.tags = tags.into();
         member.meta = self.meta.into();
         member.versions = self.versions;
         member.with_start(self.tags.start())

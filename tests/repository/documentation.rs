@@ -32,7 +32,7 @@ fn words_below(directory: &str) -> usize {
 
 #[test]
 fn guide_and_manual_stay_short() {
-    for (directory, limit) in [("docs/guide/", 9_000), ("docs/", 50_000)] {
+    for (directory, limit) in [("docs/guide/", 7_000), ("docs/", 50_000)] {
         let words = words_below(directory);
         assert!(words > limit / 2, "only {words} words were found below {directory}");
         assert!(

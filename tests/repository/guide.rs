@@ -5,6 +5,18 @@ mod echo;
 mod greeter;
 
 #[test]
+fn campaign_runs_the_program_of_the_hash_ring_tutorial() {
+    let page = include_str!("../../docs/guide/hash-ring.md");
+    let sources = [
+        include_str!("../virtual_time/life/words/counter.rs"),
+        include_str!("../virtual_time/life/words/lib.rs"),
+    ];
+    for source in sources {
+        assert!(page.contains(&format!("```rust\n{source}```")), "{source}");
+    }
+}
+
+#[test]
 fn programs_and_their_tests_are_those_of_the_guide() {
     let testing = include_str!("../../docs/guide/testing.md");
     let programs = [

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 const ROOT: &str = include_str!("../../actors/src/lib.rs");
 
-/// `PeerMessage` is both a trait and a macro, which makes 55 items. Any new item belongs in a module.
+/// `PeerMessage` is both a trait and a macro, which makes 57 items. Any new item belongs in a module.
 const ITEMS: &str = "\
 Cluster WeakCluster ClusterBuilder Config Wire BindAddr Seed Key DEFAULT_PORT cluster_test
 GracefulShutdown HttpListener BeforeLeave LeaveReport Readiness ReadinessCheck Until
-View Member MemberState NodeId MemberEvent NodeEvent Replay Subscription
+View Member MemberState Phase Ring NodeId MemberEvent NodeEvent Replay Subscription
 PeerMessage Peer Sent Request Select BroadcastSent Address Exposed Remote handler_fn concurrent_handler_fn channel
 SharedMap SharedSet SharedCell SharedCounter MapOptions Json
 StartError EnvError ConfigError AddressError ShutdownError SendError AskError NotSent Cause ShareError Stopped";

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use actix_memberlist::{ClusterBuilder, Config, NodeId, Peer, Until};
+use actix_memberlist::{Cluster, ClusterBuilder, Config, NodeId, Peer, Phase, Until};
 
 use crate::{World, paused, secs, seed};
 
@@ -65,6 +65,18 @@ impl World {
         self.all_see(self.nodes.len(), secs(60)).await;
     }
 
+    /// Waits until each node sees all of its members as serving, so that no further update is due.
+    ///
+    /// # Panics
+    ///
+    /// Panics if that takes longer than a minute.
+    pub async fn all_serve(&self) {
+        let sees_all_serving =
+            |node: &Cluster| node.view().alive().all(|member| member.phase() == Phase::Serving);
+        let has_settled = |world: &Self| world.nodes.iter().all(sees_all_serving);
+        self.wait_until(secs(60), has_settled).await.expect("the members should be serving");
+    }
+
     /// Waits until each node sees `n` members.
     ///
     /// # Panics
@@ -72,7 +84,11 @@ impl World {
     /// Panics if a node needs longer than `within`.
     pub async fn all_see(&self, n: usize, within: Duration) {
         for node in &self.nodes {
-            assert_eq!(node.ready(Until::Members(n), within).await, Ok(true), "{}", self.disagreements(n));
+            assert!(
+                node.ready(Until::Members(n), within).await.unwrap().is_met(),
+                "{}",
+                self.disagreements(n)
+            );
         }
     }
 }

@@ -129,7 +129,7 @@ impl World {
         world.start(n).await;
         world.join_first().await;
         for node in &world.nodes {
-            assert_eq!(node.ready(Until::Members(n), Duration::from_secs(30)).await, Ok(true));
+            assert!(node.ready(Until::Members(n), Duration::from_secs(30)).await.unwrap().is_met());
         }
         world
     }

@@ -61,7 +61,9 @@ const PANIC_INTERVAL: Duration = ms(400);
 const CALL_TIMEOUT: Duration = secs(40);
 
 /// Messages that only a leaving node handles. These are tested last.
-const LEAVING: [Pair; 4] = [
+const LEAVING: [Pair; 6] = [
+    ("NodeState", "phase"),
+    ("Delegates", "hand_over_states"),
     ("Replicator", "hand_over"),
     ("BroadcastQueue", "flush"),
     ("BroadcastQueue", "farewell"),
@@ -178,7 +180,7 @@ impl Fixture {
 
         let verdicts = Records::default();
         for (peer, node) in world.nodes.iter().enumerate().filter(|(i, _)| *i != TARGET) {
-            assert_eq!(node.ready(Until::Members(NODES), CALL_TIMEOUT).await, Ok(true));
+            assert!(node.ready(Until::Members(NODES), CALL_TIMEOUT).await.unwrap().is_met());
             let recorder = record_verdicts(peer, verdicts.clone());
             node.subscribe(recorder.recipient(), Replay::None).expect("the node is running").detach();
             node.share(Listener.start()).expect("the node is running").detach();

@@ -98,7 +98,7 @@ impl Run {
         let deliveries = Deliveries::default();
         for (i, node) in world.nodes.iter().enumerate() {
             let ready = node.ready(Until::Members(size.nodes), secs(60)).await;
-            assert_eq!(ready, Ok(true), "seed {seed}");
+            assert!(ready.unwrap().is_met(), "seed {seed}");
             let deliveries = deliveries.clone();
             let recorder = Recorder::spawn(move |message: UserBytes| {
                 let mut deliveries = deliveries.borrow_mut();

@@ -28,6 +28,8 @@ mod joining;
 #[cfg(feature = "full")]
 mod keyed_actors;
 #[cfg(feature = "full")]
+mod life;
+#[cfg(feature = "full")]
 mod link_faults;
 #[cfg(feature = "full")]
 mod networks;

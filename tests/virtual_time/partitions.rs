@@ -404,7 +404,7 @@ fn dead_members_are_forgotten_in_time_and_not_revived_by_push_pull() {
         // A reaped member can join like any other node.
         let back = world.builder(4).rng_seed(1000).start().await.expect("a node starts");
         back.join(&["10.0.0.1:7946"]).await.expect("the join succeeds");
-        assert_eq!(back.ready(Until::Members(5), HEAL_TIMEOUT).await, Ok(true));
+        assert!(back.ready(Until::Members(5), HEAL_TIMEOUT).await.unwrap().is_met());
         assert!(
             world
                 .wait_until(HEAL_TIMEOUT, |world| world.all_hold(0..4, 4, MemberState::Alive))

@@ -103,6 +103,7 @@ impl ClusterBuilder {
             resolver: resolve::default_resolver(),
             seed_sources: Vec::new(),
             expects_seeds: false,
+            unknown_variable: None,
             store: None,
             peer_store: None,
             drain_store: None,
@@ -548,12 +549,10 @@ impl ClusterBuilder {
     /// | The group holds a seed, and all other seeds have closed ports or unknown names. | found after 15 s |
     /// | A seed accepts connections, but does not complete a join. | keeps searching |
     /// | The replica has a rejoin file, and no node outside its group responds. | found after 15 s |
-    /// | Any other situation. | gives up after 15 s |
+    /// | Any other situation. | keeps searching |
     ///
-    /// A replica that has not found its cluster is unready, and keeps searching. From the first request to `/readyz` or
-    /// call of [`Cluster::readiness`], it has no keys, singletons or jobs. Until then, it takes them once it has given
-    /// up, and takes fenced keys unless it is refused. A lone replica that relies on its rejoin file also needs its
-    /// readiness checks to pass before it works.
+    /// A replica that has not found its cluster is unready, has no keys, singletons or jobs, and keeps searching. A lone
+    /// replica that relies on its rejoin file also needs its readiness checks to pass before it works.
     ///
     /// A seed's refusal lasts until that address admits the replica, closes its port or leaves the seed list. One
     /// misconfigured replica therefore stalls a first start, or a restart of all other replicas.

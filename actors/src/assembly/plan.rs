@@ -17,6 +17,7 @@ use memberlist_protocol::wire::packet::Labels;
 use rand::SeedableRng;
 use rand::rngs::{SysRng, Xoshiro256PlusPlus};
 
+use crate::assembly::environment::mistakes::{JOIN, intended_variable};
 use crate::cluster::handle::{HandleContext, StateSettings};
 use crate::cluster::registration::Registration;
 use crate::cluster::simulation::NetworkKind;
@@ -28,6 +29,7 @@ use crate::joining::{advertise, seed};
 use crate::network::Network;
 use crate::public_types::trace_hook::TraceHook;
 use crate::public_types::{Admit, JoinError, ShareError, StartError, explain_bad_seed};
+use crate::runtime::logs;
 use crate::runtime::store::{ConfiguredStore, RunningStore};
 use crate::security::Keyring;
 use crate::security::keyring::KeyringFile;
@@ -64,6 +66,8 @@ pub(crate) struct StartPlan {
     pub(crate) seed_sources: Vec<SeedSource>,
     /// Whether `MEMBERLIST_JOIN` is set, even if it is empty.
     pub(crate) expects_seeds: bool,
+    /// A `MEMBERLIST_` variable that no program of this project reads.
+    pub(crate) unknown_variable: Option<String>,
     /// The rejoin file, or a custom store in its place.
     pub(crate) store: Option<ConfiguredStore>,
     /// The peer file, next to the rejoin file.
@@ -103,7 +107,26 @@ impl StartPlan {
         if let Some(error) = self.setting_errors().next() {
             return Err(error);
         }
-        self.check_addresses()
+        let advertised = self.check_addresses()?;
+        self.check_missing_seeds(advertised.addr)?;
+        Ok(advertised)
+    }
+
+    /// Fails if the node has no seeds although they were probably intended. Each replica would be a cluster of its own.
+    fn check_missing_seeds(&self, advertised: SocketAddr) -> Result<(), ConfigError> {
+        if self.seed_sources.iter().any(|source| !source.is_empty()) {
+            return Ok(());
+        }
+        if let Some(variable) = &self.unknown_variable {
+            let value = format!("not set, but the unknown variable {} is", logs::name(variable));
+            let limit = format!("only known variables; did you mean {}?", intended_variable(variable));
+            return Err(ConfigError::new(JOIN, value, limit));
+        }
+        if self.expects_seeds && !canonical(advertised).ip().is_loopback() {
+            let limit = "the addresses of the replicas; for a single replica, unset the variable";
+            return Err(ConfigError::new(JOIN, "set but empty", limit));
+        }
+        Ok(())
     }
 
     /// Returns the errors that depend neither on each other nor on the host.

@@ -18,7 +18,7 @@ use memberlist_protocol::detector::probe::Detector;
 use memberlist_protocol::gossip::relay::Relays;
 use memberlist_protocol::keyring::EncryptionMode;
 use memberlist_protocol::membership::table::Members;
-use memberlist_protocol::membership::{Member, View, canonical};
+use memberlist_protocol::membership::{Member, Phase, View, canonical};
 use memberlist_protocol::wire::packet::{Labels, PacketCodec, SPARE_LABEL};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
@@ -27,15 +27,15 @@ use tokio::sync::oneshot;
 use crate::assembly::end::{CloseGuard, run_until_end};
 use crate::assembly::plan::StartPlan;
 use crate::assembly::supervised::{ActorStates, start_actors};
-use crate::cluster::Cluster;
 use crate::cluster::handle::{HandleContext, NodeThread};
 use crate::cluster::node_actor::Node;
 use crate::cluster::registration::Registration;
 use crate::cluster::simulation::SimulationRng;
+use crate::cluster::{Cluster, phase};
 use crate::context::{NodeLocal, NodeShared};
 use crate::joining::advertise::Advertised;
 use crate::joining::advertise::route::AutoAddress;
-use crate::joining::discover::{RunningSource, SeedSource};
+use crate::joining::discover::RunningSource;
 use crate::joining::snapshot::RestoredSnapshot;
 use crate::joining::{JoiningContext, advertise, discover, snapshot};
 use crate::membership::context::MembershipContext;
@@ -63,7 +63,9 @@ impl StartedNode {
     /// Passes the node to the application's first handle, which keeps it running.
     pub(crate) fn into_cluster(mut self, thread: Option<JoinHandle<()>>) -> Cluster {
         self.stops_on_drop = false;
-        Cluster::new(self.handle.clone(), self.actor.clone(), thread)
+        let cluster = Cluster::new(self.handle.clone(), self.actor.clone(), thread);
+        phase::serve_once_started(&cluster);
+        cluster
     }
 }
 
@@ -129,10 +131,7 @@ pub(crate) async fn start(
     let addr = complete_and_log_address(&advertised, canonical(endpoint.local_addr()));
 
     // Start the sources of seeds. Their threads exit if a later step fails.
-    plan.seed_sources.retain(|source| !source.is_empty());
-    // An empty `MEMBERLIST_JOIN` is probably a mistake, unless the node is on loopback.
-    let lacks_seeds = plan.expects_seeds && plan.seed_sources.is_empty() && !addr.ip().is_loopback();
-    let sources = start_seed_sources(&mut plan, lacks_seeds)?;
+    let sources = start_seed_sources(&mut plan)?;
 
     // Create the member table.
     let local_member = local_member(&mut plan, addr, restored.as_ref(), &mut rng, started_at);
@@ -158,7 +157,7 @@ pub(crate) async fn start(
     let shared = shared.with_faults(faults);
     let shared = Arc::new(shared);
     let is_address_automatic = advertised.choice.is_some();
-    let joining = create_joining(&plan, &shared, advertised, addr, lacks_seeds);
+    let joining = create_joining(&plan, &shared, advertised, addr);
     let handle = create_handle(&mut plan, &joining, simulation_rng, &endpoint, thread);
 
     // Pass the saved drain and the application's initial values to those contexts.
@@ -167,6 +166,9 @@ pub(crate) async fn start(
     }
     *shared.ping_payload() = std::mem::take(&mut plan.ping_payload);
     let registrations = attach_shared_values(&mut plan, &handle)?;
+    for registration in &registrations {
+        registration.hold_readiness(&handle);
+    }
 
     // Create the state that survives the restarts of the actors, and start the actors.
     let detector = Detector::new(plan.config.clone(), started_at, &mut rng);
@@ -259,16 +261,10 @@ fn complete_and_log_address(advertised: &Advertised, bound: SocketAddr) -> Socke
     addr
 }
 
-/// Starts the plan's seed sources. `lacks_seeds` means that `MEMBERLIST_JOIN` is set but empty, and that other
-/// hosts can reach the node.
-fn start_seed_sources(plan: &mut StartPlan, lacks_seeds: bool) -> Result<Vec<RunningSource>, StartError> {
-    let mut sources = std::mem::take(&mut plan.seed_sources);
-    if lacks_seeds {
-        // A search without seeds still checks the peers that find this node.
-        sources.push(SeedSource::new(Vec::<String>::new()));
-    }
-    sources
+fn start_seed_sources(plan: &mut StartPlan) -> Result<Vec<RunningSource>, StartError> {
+    std::mem::take(&mut plan.seed_sources)
         .into_iter()
+        .filter(|source| !source.is_empty())
         .map(|source| source.start(plan.config.join_timeout).map_err(StartError::Thread))
         .collect()
 }
@@ -302,6 +298,9 @@ fn local_member(
 
     member.versions = plan.config.versions();
 
+    if wire.has_tags() {
+        member = member.with_phase(Phase::Starting);
+    }
     if wire.has_instances() {
         let unix_time = plan.network.time_of_day().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let unix_seconds = u32::try_from(unix_time.as_secs()).unwrap_or(u32::MAX);
@@ -361,7 +360,6 @@ fn create_joining(
     shared: &Arc<NodeShared>,
     advertised: Advertised,
     addr: SocketAddr,
-    lacks_seeds: bool,
 ) -> Arc<JoiningContext> {
     // A seed without a port is assumed to use this node's port, unless the operating system has chosen that port.
     let is_port_automatic = plan.bind.port() == 0 && advertised.addr.port() == 0;
@@ -375,26 +373,10 @@ fn create_joining(
     if plan.network_kind == crate::cluster::simulation::NetworkKind::TestCluster {
         joining.attempts.trust_names();
     }
-    if lacks_seeds {
-        expect_peers(&joining);
-    }
     if plan.bootstraps {
         joining.attempts.bootstrap();
     }
     Arc::new(joining)
-}
-
-/// Keeps a node with an empty `MEMBERLIST_JOIN` from founding a second cluster, until the running cluster has had time
-/// to find the node.
-fn expect_peers(joining: &JoiningContext) {
-    let max_wait = joining.core.config.discover_interval.saturating_mul(2);
-    joining.attempts.expect_peers_within(max_wait);
-    tracing::warn!(
-        name: logs::LogCause::Joining.event_name(),
-        node = %joining.core.logs.node(),
-        "MEMBERLIST_JOIN is set but empty, so this replica cannot search for its cluster; set the seeds, or unset \
-            the variable for a single replica"
-    );
 }
 
 fn create_handle(

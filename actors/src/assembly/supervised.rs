@@ -193,7 +193,7 @@ fn start_supervisor(
         let Some(membership) = weak_membership.upgrade() else { return };
         handle_supervisor_event(&local, &membership, event);
     };
-    Supervisor::with_heartbeat(local.core.config.restarts.clone(), observer, heartbeat)
+    Supervisor::with_heartbeat(local.core.config.restarts.clone().with_limit(), observer, heartbeat)
 }
 
 /// Logs, counts and publishes a panic. If the supervisor gives up, tells the peers that this node leaves.

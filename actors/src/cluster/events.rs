@@ -2,7 +2,6 @@
 
 use actix::Recipient;
 use futures_core::Stream;
-use memberlist_protocol::internal::lock;
 
 use crate::cluster::Cluster;
 use crate::cluster::pump::Events;
@@ -66,16 +65,21 @@ impl Cluster {
         self.node().register(Registration::pings(to))
     }
 
-    /// Registers an actor to receive [`BeforeLeave`] at the start of each [`leave`](Cluster::leave), so that
-    /// it can hand off its work.
+    /// Registers an actor to receive [`BeforeLeave`] in each [`leave`](Cluster::leave), so that it can hand off its work.
+    /// The registration lasts until the actor stops, and a further call for the same actor has no effect.
     ///
-    /// At that point the node is still a member and can send messages. The node waits for all registered
-    /// actors to respond, but uses at most three quarters of the leave timeout for this wait. The
-    /// registration lasts until the actor stops.
+    /// `BeforeLeave` arrives after the last message from a peer has been handled. The node is then
+    /// [leaving](crate::Phase::Leaving), and refuses the messages of its peers, including those that respond to the
+    /// handoff. The actor can still ask its peers, its own node and a [`Ring`](crate::Ring).
+    ///
+    /// A handoff fails in these cases, which the node logs and counts in
+    /// [`failed_handoffs`](crate::LeaveReport::failed_handoffs):
+    ///
+    /// - The accepted messages were not finished within a quarter of the leave's timeout.
+    /// - The actor has not responded within three quarters of that timeout.
+    /// - The actor has panicked or stopped instead of responding.
     pub fn before_leave(&self, to: Recipient<BeforeLeave>) {
-        let mut actors = lock(&self.node().before_leave);
-        actors.retain(Recipient::connected);
-        actors.push(to);
+        self.node().application_hooks.add(to);
     }
 
     /// Returns a stream of membership events. Use this if you need a `Stream`, for example in a `select!`

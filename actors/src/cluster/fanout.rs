@@ -1,40 +1,34 @@
 //! Sends a message or a request to several peers, using each peer's own link.
 
+use std::collections::BTreeSet;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_core::Stream;
-use memberlist_protocol::membership::{Member, NodeId};
+use memberlist_protocol::membership::{NodeId, View};
 
 use crate::cluster::Cluster;
+use crate::cluster::registration::DEFAULT_HANDLER;
+use crate::messaging::context::MessagingContext;
 use crate::messaging::peer::Peer;
 use crate::messaging::responses::{AwaitedResponse, poll_first};
 use crate::messaging::send_queues::losses;
 use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::{AskError, Cause, NotSent, SendError, peer_message};
 
-/// Selects the members that receive a message. The local node is never selected.
+/// Selects the members that receive a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Select {
     /// All other members.
     Others,
-    /// The members that have this tag with this value.
+    /// The other members that have this tag with this value. A [`Ring`](crate::Ring) also includes this node.
     Tagged(String, String),
-    /// The listed members. Members that are dead, have left or are unknown are skipped.
+    /// Each listed node once, even this node. A node that is dead, has left or is unknown fails with [`SendError::Gone`].
     Only(Vec<NodeId>),
-}
-
-impl Select {
-    fn includes(&self, member: &Member) -> bool {
-        match self {
-            Self::Others => true,
-            Self::Tagged(key, value) => member.tags.get(key) == Some(value),
-            Self::Only(ids) => ids.contains(&member.id),
-        }
-    }
 }
 
 /// The result of [`Cluster::send_all`].
@@ -88,25 +82,42 @@ impl Cluster {
         msg: &M,
         within: Duration,
     ) -> impl Stream<Item = (NodeId, Result<M::Result, AskError>)> + Send + Unpin + use<M> {
-        let encoded = peer_message::encode(msg);
-        let send_request = |peer: Peer| -> AwaitedResponse<'static, _> {
-            let response = peer.request_if_reachable::<M>(encoded.clone(), within);
-            (peer.id().clone(), Box::pin(response))
-        };
-
-        // Send the requests now, not when the stream is first polled.
-        let pending = self.peers_of(&to).into_iter().map(send_request).collect();
-        Responses { pending }
+        ask_each(self.peers_of(&to), msg, within)
     }
 
     /// Returns a `Peer` for each selected member.
     pub(super) fn peers_of(&self, selection: &Select) -> Vec<Peer> {
         let view = self.view();
-        view.alive()
-            .filter(|member| member.id != view.local().id && selection.includes(member))
-            .map(|member| Peer::new(member.id.clone(), self.node().messaging.clone()))
-            .collect()
+        let others = view.alive().filter(|member| member.id != view.local().id);
+        let ids: Vec<&NodeId> = match selection {
+            Select::Others => others.map(|member| &member.id).collect(),
+            Select::Tagged(key, value) => {
+                others.filter(|member| member.tags.get(key) == Some(value)).map(|member| &member.id).collect()
+            }
+            Select::Only(ids) => BTreeSet::from_iter(ids).into_iter().collect(),
+        };
+        ids.into_iter().map(|id| peer_or_loopback(&self.node().messaging, &view, id)).collect()
     }
+}
+
+/// Returns the handle for the node `id`, which may be the local node of `view`.
+pub(super) fn peer_or_loopback(node: &Arc<MessagingContext>, view: &View, id: &NodeId) -> Peer {
+    let peer = Peer::new(id.clone(), node.clone());
+    if *id == view.local().id { peer.into_numbered(DEFAULT_HANDLER) } else { peer }
+}
+
+/// Sends a request to each peer during this call, and returns the stream of the responses.
+pub(super) fn ask_each<M: PeerMessage>(
+    peers: Vec<Peer>,
+    msg: &M,
+    within: Duration,
+) -> impl Stream<Item = (NodeId, Result<M::Result, AskError>)> + Send + Unpin + use<M> {
+    let encoded = peer_message::encode(msg);
+    let send_request = |peer: Peer| -> AwaitedResponse<'static, _> {
+        let response = peer.request_if_reachable::<M>(encoded.clone(), within);
+        (peer.id().clone(), Box::pin(response))
+    };
+    Responses { pending: peers.into_iter().map(send_request).collect() }
 }
 
 impl Peer {

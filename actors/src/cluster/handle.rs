@@ -4,13 +4,14 @@ use std::panic::AssertUnwindSafe;
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
-use actix::{Addr, Recipient};
+use actix::Addr;
 use memberlist_protocol::internal::SortedSet;
 use memberlist_protocol::membership::MemberState;
 use tokio::sync::Notify;
 
 use crate::cluster::client_streams::ClientStreams;
-use crate::cluster::life::{Life, Phase, ShutdownStart};
+use crate::cluster::handoff::LeaveHooks;
+use crate::cluster::life::{Life, ShutdownStart, Stage};
 use crate::cluster::member_states::MemberGauges;
 use crate::cluster::readiness_checks::ReadinessChecks;
 use crate::cluster::shutdown_controls::ControlsSlot;
@@ -24,7 +25,6 @@ use crate::messaging::detached::DetachedSubscriptions;
 use crate::messaging::peer_link::Inbounds;
 use crate::metrics::Metrics;
 use crate::network::{Endpoint, Network};
-use crate::public_types::BeforeLeave;
 use crate::runtime::{Core, Latest, now};
 use crate::supervisor::Heartbeat;
 
@@ -76,8 +76,8 @@ pub(crate) struct HandleContext {
     /// The node's sockets. The reference is weak, because a handle must not keep the port of a stopped node.
     pub(crate) endpoint: Weak<dyn Endpoint>,
     pub(super) detached: Arc<DetachedSubscriptions>,
-    /// The actors to notify before the node leaves.
-    pub(super) before_leave: Mutex<Vec<Recipient<BeforeLeave>>>,
+    pub(super) application_hooks: LeaveHooks,
+    pub(crate) library_hooks: LeaveHooks,
     /// The links from peers, whose responses a leave delivers.
     pub(crate) inbounds: Arc<Inbounds>,
     /// The node's progress from its startup to its shutdown.
@@ -130,7 +130,8 @@ impl HandleContext {
             simulation_rng,
             endpoint: Arc::downgrade(endpoint),
             detached: Arc::default(),
-            before_leave: Mutex::default(),
+            application_hooks: LeaveHooks::default(),
+            library_hooks: LeaveHooks::default(),
             inbounds: Arc::default(),
             life: Latest::new(Life::default()),
             checks: ReadinessChecks::default(),
@@ -157,9 +158,9 @@ impl HandleContext {
         self.messaging.links.close(&self.core);
     }
 
-    pub(super) fn phase(&self) -> Phase {
+    pub(super) fn stage(&self) -> Stage {
         // Any part of the node may stop it, also parts that do not know the handle.
-        if self.core.is_stopped() { Phase::Stopped } else { self.life.borrow().phase }
+        if self.core.is_stopped() { Stage::Stopped } else { self.life.borrow().stage }
     }
 
     /// Returns the current time and the losses so far, so that a leave can report only the later losses.
@@ -181,7 +182,7 @@ impl HandleContext {
             if earlier_start.is_none() {
                 life.shutdown = Some(new_start);
             }
-            life.advance(Phase::Draining);
+            life.advance(Stage::Draining);
         });
         earlier_start
     }

@@ -205,7 +205,8 @@ impl Cluster {
     /// memberlist. Prefer a [`SharedMap`](crate::SharedMap), or a [`Shared`] value for a custom CRDT.
     ///
     /// Only one actor can be registered for each `SharedState::KEY`, and a new registration replaces the
-    /// previous actor. At most 1,024 received states or 4 MiB are queued for merging.
+    /// previous actor. At most 1,024 received states or 4 MiB are queued for merging. The state is fetched and handed
+    /// off like a [`Shared`] value.
     ///
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.

@@ -1,7 +1,6 @@
 //! The methods of `Cluster` that join a cluster and report readiness.
 
 use super::Cluster;
-use crate::cluster::life::Phase;
 use crate::cluster::readiness;
 use crate::public_types::readiness::{Readiness, ReadinessCheck};
 use crate::public_types::{JoinError, JoinState, Joined};
@@ -36,7 +35,8 @@ impl Cluster {
     /// reached, unless every seed is malformed. If a leave and a join overlap, the later call wins: a join
     /// first waits for the end of a leave that is in progress.
     ///
-    /// If this call fails on a node that has no seeds and never had a peer, the node is unready until it has a peer.
+    /// If this call fails on a node that has no seeds and never had a peer, the node is unready until it has a peer. It
+    /// then gets no keys, singletons or jobs, unless it was serving before the call.
     ///
     /// [`NodeId`]: crate::NodeId
     ///
@@ -69,25 +69,19 @@ impl Cluster {
         node.joining.attempts.publish(&node.shared, &node.core.view());
     }
 
-    /// Returns whether a load balancer should send requests to this replica.
+    /// Returns whether a load balancer should send requests to this replica. `/readyz` has the same result.
     ///
     /// The replica is ready if all of these conditions are true:
     ///
     /// - The node has [joined](JoinState::is_ready).
     /// - Every [check](Self::add_readiness_check) has passed.
-    /// - Neither a [shutdown](crate::GracefulShutdown) nor a leave has begun.
+    /// - The [startup](crate::GracefulShutdown#startup) is over, if the application has a `GracefulShutdown`.
+    /// - Neither a [shutdown](crate::GracefulShutdown) nor a leave has begun, and the replica is not drained.
     /// - The node's thread has run within the last 30 s. A log that nobody reads can block that thread.
     /// - The node is not [unreachable](crate::NodeEvent::Unreachable) for the peers that it reaches.
-    ///
-    /// Calling this method declares the application's [startup](crate::GracefulShutdown#startup) to be over. From
-    /// the first call on, the replica has no keys, singletons or jobs until it has
-    /// [found its cluster](crate::ClusterBuilder::seeds).
     #[doc(alias = "readyz", alias = "probe")]
     pub fn readiness(&self) -> Readiness {
-        self.node().life.advance(Phase::Started);
-        readiness::note_check(self);
-        let awaits_startup = false;
-        readiness::readiness(self, awaits_startup)
+        readiness::readiness(self)
     }
 
     /// Adds a condition that must pass before [`readiness`](Self::readiness) reports "ready", for example

@@ -5,16 +5,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use memberlist_protocol::internal::lock;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout_at};
 
 use crate::cluster::handle::HandleContext;
-use crate::context::actor_messages::{ToQueue, ToState};
+use crate::context::actor_messages::{ToDelegates, ToQueue, ToState};
 use crate::joining::push_pull_now::push_pull_before_leave;
 use crate::metrics::{DropReason, StateCounts};
+use crate::public_types::Stopped;
 use crate::public_types::leave_report::LeaveReport;
-use crate::public_types::{BeforeLeave, Stopped};
 use crate::runtime::clock::MAX_DURATION;
 use crate::runtime::inbox::Item;
 use crate::runtime::{Inbox, ResponseSender, after, now};
@@ -59,18 +58,20 @@ impl HandleContext {
         let shutdown_start = self.life.borrow().shutdown;
         let baseline = shutdown_start.unwrap_or_else(|| self.losses_until_now());
 
-        self.notify_before_leave(time_before_leave(within)).await;
+        // New messages are refused until the guard is dropped at the end of this function.
+        let (_messages_refused, failed_handoffs) = self.hand_off(within).await;
 
         // Accepted work may still send requests and write to shared maps, so it precedes the other steps.
-        // New messages are refused until the guard is dropped at the end of this function.
-        let _messages_refused = self.core.intake.refuse();
         let reserved_time = half_of_time_until(deadline).min(MAX_RESERVED_TIME);
         let work_deadline = deadline - reserved_time;
         self.finish_work(work_deadline).await;
         let unforwarded_count = self.flush_recipients(work_deadline).await;
 
-        // Hand the shared maps to the peers. From now on, writes to them are refused too.
-        let (_writes_refused, lost_maps) = self.local_maps.hand_over(half_of_time_until(deadline)).await;
+        // Hand the shared maps and states to the peers. From now on, writes to them are refused too.
+        let timeout = half_of_time_until(deadline);
+        let ((_writes_refused, mut lost_maps), lost_values) =
+            tokio::join!(biased; self.local_maps.hand_over(timeout), self.hand_over_states(timeout));
+        lost_maps.extend(lost_values);
 
         // A node without peers cannot notify any, so its leave counts as announced.
         let view = self.core.view();
@@ -95,19 +96,19 @@ impl HandleContext {
             lost_states,
             uncertain_states: states.uncertain - baseline.states.uncertain,
             lost_maps,
+            failed_handoffs,
             ..LeaveReport::new(is_announced)
         }
     }
 
-    /// Sends `BeforeLeave` to the registered actors, and waits for their responses.
-    async fn notify_before_leave(&self, within: Duration) {
-        let deadline = after(within);
-        let actors = lock(&self.before_leave).clone();
-        let responses: Vec<_> =
-            actors.iter().map(|actor| actor.send(BeforeLeave { within, deadline })).collect();
-        for response in responses {
-            let _ = timeout_at(deadline.into(), response).await;
+    /// Hands the application's push/pull states to a member that has them too. Returns the keys of those that are lost.
+    async fn hand_over_states(&self, timeout: Duration) -> Vec<String> {
+        if self.shared_state_count.load(Relaxed) == 0 {
+            return Vec::new();
         }
+        let deadline = after(timeout);
+        let hand_over = |responder| ToDelegates::HandOverStates { deadline, responder };
+        command(&self.shared.mailboxes.delegates, hand_over).await.unwrap_or_default()
     }
 
     /// Waits for the handlers, and for the uploads that have already begun. Later uploads do not count, because a
@@ -116,9 +117,7 @@ impl HandleContext {
         // IDs only grow, so all transfers that have begun have a lower ID than this.
         let first_later_transfer = self.core.next_id();
 
-        let wait = self.core.waits.begin("the handlers of accepted messages".to_owned());
-        wait_while(deadline, || self.core.intake.unfinished() > 0).await;
-        drop(wait);
+        self.finish_messages(deadline).await;
 
         let _wait = self.core.waits.begin("outgoing uploads and responses".to_owned());
         wait_while(deadline, || self.messaging.transfers.has_older_than(first_later_transfer)).await;
@@ -248,7 +247,10 @@ fn half_of_time_until(deadline: Instant) -> Duration {
 }
 
 /// Sends an idempotent command to an actor, and returns the response. Repeats the command if the actor panics.
-async fn command<T: Item, R>(inbox: &Inbox<T>, build: impl Fn(ResponseSender<R>) -> T) -> Option<R> {
+pub(super) async fn command<T: Item, R>(
+    inbox: &Inbox<T>,
+    build: impl Fn(ResponseSender<R>) -> T,
+) -> Option<R> {
     for _ in 0..MAX_ATTEMPTS {
         let (responder, response) = oneshot::channel();
         inbox.command(build(responder)).ok()?;
@@ -260,7 +262,7 @@ async fn command<T: Item, R>(inbox: &Inbox<T>, build: impl Fn(ResponseSender<R>)
     None
 }
 
-async fn wait_while(deadline: Instant, mut is_pending: impl FnMut() -> bool) {
+pub(super) async fn wait_while(deadline: Instant, mut is_pending: impl FnMut() -> bool) {
     let finished = async {
         while is_pending() {
             sleep(POLL_INTERVAL).await;

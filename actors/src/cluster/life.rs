@@ -1,4 +1,4 @@
-//! The phases of a replica's life. A replica is one running copy of the application, together with its node.
+//! The stages of a replica's life. A replica is one running copy of the application, together with its node.
 //!
 //! ```text
 //!  New ──► Starting ──► Started ──► Serving ──► Draining ──► Closing ──► Stopped
@@ -6,16 +6,16 @@
 //!                  Leaving, and back
 //! ```
 //!
-//! A replica may skip any phase. An operator's drain is not a phase, but a tag that peers can see.
+//! A replica may skip any stage. Peers see only its coarser [phase](super::phase), and an operator's drain.
 
 use std::time::{Duration, Instant};
 
 use crate::metrics::StateCounts;
 use crate::runtime::Latest;
 
-/// The order of the variants matters, because later phases compare as greater.
+/// The order of the variants matters, because later stages compare as greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Phase {
+pub(crate) enum Stage {
     /// The application has not revealed whether its startup is over.
     #[default]
     New,
@@ -36,19 +36,19 @@ pub(crate) enum Phase {
     Stopped,
 }
 
-impl Phase {
+impl Stage {
     /// Returns whether a leave or a shutdown has begun.
     pub(crate) fn is_ending(self) -> bool {
         self > Self::Serving
     }
 }
 
-/// The replica's current phase, and the details of its startup and shutdown.
+/// The replica's current stage, and the details of its startup and shutdown.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Life {
-    pub(crate) phase: Phase,
-    /// The furthest phase up to `Serving`, to which a leave returns. The startup may continue during a shutdown.
-    pub(crate) startup: Phase,
+    pub(crate) stage: Stage,
+    /// The furthest stage up to `Serving`, to which a leave returns. The startup may continue during a shutdown.
+    pub(crate) startup: Stage,
     pub(crate) shutdown: Option<ShutdownStart>,
     /// The time that a shutdown may take, once a `GracefulShutdown` is running.
     pub(crate) shutdown_deadline: Option<Duration>,
@@ -67,34 +67,34 @@ pub(crate) struct ShutdownStart {
 }
 
 impl Life {
-    /// Moves forward to `phase`. A phase of the startup is also recorded if a leave or a shutdown has already begun.
-    pub(super) fn advance(&mut self, phase: Phase) {
-        self.phase = self.phase.max(phase);
-        if !phase.is_ending() {
-            self.startup = self.startup.max(phase);
+    /// Moves forward to `stage`. A stage of the startup is also recorded if a leave or a shutdown has already begun.
+    pub(super) fn advance(&mut self, stage: Stage) {
+        self.stage = self.stage.max(stage);
+        if !stage.is_ending() {
+            self.startup = self.startup.max(stage);
         }
     }
 }
 
 impl Latest<Life> {
-    /// Enters `phase`, unless the replica is already past it.
-    pub(crate) fn advance(&self, phase: Phase) {
-        // Skip `modify` for a completed phase of the startup. Every readiness probe requests such a phase, and would
-        // otherwise wake all tasks that wait for a change.
-        let is_completed_startup_phase = phase <= self.borrow().startup;
-        if !is_completed_startup_phase {
-            self.modify(|life| life.advance(phase));
+    /// Enters `stage`, unless the replica is already past it.
+    pub(crate) fn advance(&self, stage: Stage) {
+        // Skip `modify` for a completed stage of the startup. Each check of the eligibility requests such a stage, and
+        // would otherwise wake all tasks that wait for a change.
+        let is_completed_startup_stage = stage <= self.borrow().startup;
+        if !is_completed_startup_stage {
+            self.modify(|life| life.advance(stage));
         }
     }
 
-    /// Enters [`Phase::Leaving`] until the returned guard is dropped, unless a shutdown has begun.
+    /// Enters [`Stage::Leaving`] until the returned guard is dropped, unless a shutdown has begun.
     pub(super) fn begin_leave(&self) -> LeaveInProgress<'_> {
         self.modify(|life| {
             life.leave_count += 1;
-            match &mut life.phase {
-                Phase::Leaving { calls } => *calls += 1,
-                // This has no effect during a shutdown, whose phases come later.
-                _ => life.advance(Phase::Leaving { calls: 1 }),
+            match &mut life.stage {
+                Stage::Leaving { calls } => *calls += 1,
+                // This has no effect during a shutdown, whose stages come later.
+                _ => life.advance(Stage::Leaving { calls: 1 }),
             }
         });
         LeaveInProgress { life: self }
@@ -103,7 +103,7 @@ impl Latest<Life> {
     /// Waits until no leave is in progress. Returns false if a further leave or a shutdown has begun in the meantime.
     pub(super) async fn wait_for_leaves(&self) -> bool {
         let before = *self.borrow();
-        let _ = self.follow().until(|life| !matches!(life.phase, Phase::Leaving { .. })).await;
+        let _ = self.follow().until(|life| !matches!(life.stage, Stage::Leaving { .. })).await;
 
         let after = *self.borrow();
         let has_new_leave = after.leave_count != before.leave_count;
@@ -112,16 +112,16 @@ impl Latest<Life> {
     }
 }
 
-/// A guard that keeps the replica in [`Phase::Leaving`].
+/// A guard that keeps the replica in [`Stage::Leaving`].
 pub(super) struct LeaveInProgress<'a> {
     life: &'a Latest<Life>,
 }
 
 impl Drop for LeaveInProgress<'_> {
     fn drop(&mut self) {
-        self.life.modify(|life| match &mut life.phase {
-            Phase::Leaving { calls: 1 } => life.phase = life.startup,
-            Phase::Leaving { calls } => *calls -= 1,
+        self.life.modify(|life| match &mut life.stage {
+            Stage::Leaving { calls: 1 } => life.stage = life.startup,
+            Stage::Leaving { calls } => *calls -= 1,
             // A shutdown has begun, and is never undone.
             _ => {}
         });
@@ -135,28 +135,28 @@ mod tests {
     #[test]
     fn last_of_two_leaves_returns_to_the_phase_that_the_startup_has_reached() {
         let life = Latest::new(Life::default());
-        life.advance(Phase::Starting);
+        life.advance(Stage::Starting);
         let first = life.begin_leave();
         let second = life.begin_leave();
-        life.advance(Phase::Serving);
+        life.advance(Stage::Serving);
 
         drop(first);
-        assert_eq!(life.borrow().phase, Phase::Leaving { calls: 1 });
+        assert_eq!(life.borrow().stage, Stage::Leaving { calls: 1 });
         drop(second);
-        assert_eq!(life.borrow().phase, Phase::Serving);
+        assert_eq!(life.borrow().stage, Stage::Serving);
     }
 
     #[test]
     fn neither_a_leave_nor_the_startup_undoes_a_shutdown() {
         let life = Latest::new(Life::default());
         let leave = life.begin_leave();
-        life.advance(Phase::Draining);
+        life.advance(Stage::Draining);
         drop(leave);
         drop(life.begin_leave());
-        life.advance(Phase::Started);
-        life.advance(Phase::Starting);
+        life.advance(Stage::Started);
+        life.advance(Stage::Starting);
 
-        let Life { phase, startup, .. } = *life.borrow();
-        assert_eq!((phase, startup), (Phase::Draining, Phase::Started));
+        let Life { stage, startup, .. } = *life.borrow();
+        assert_eq!((stage, startup), (Stage::Draining, Stage::Started));
     }
 }

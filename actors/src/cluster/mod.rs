@@ -22,6 +22,7 @@ use tokio::sync::oneshot;
 use crate::cluster::handle::HandleContext;
 use crate::cluster::node_actor::Node;
 use crate::metrics::Metrics;
+use crate::public_types::join_state::Reached;
 use crate::public_types::leave_report::LeaveReport;
 use crate::public_types::{AskError, Condition, MemberEvent, Stopped, UpdateError};
 
@@ -32,18 +33,21 @@ mod events;
 pub(crate) mod fanout;
 pub(crate) mod handle;
 mod handlers;
+mod handoff;
 mod joining;
 pub(crate) mod key_rotation;
 pub(crate) mod leave;
-mod life;
+pub(crate) mod life;
 pub(crate) mod member_states;
 pub(crate) mod node_actor;
+pub(crate) mod phase;
 pub(crate) mod probes;
 pub(crate) mod pump;
 pub(crate) mod readiness;
 mod readiness_checks;
 pub(crate) mod registration;
 pub(crate) mod requests;
+pub(crate) mod ring;
 pub(crate) mod rotation;
 mod security;
 mod sending;
@@ -69,7 +73,7 @@ mod tags;
 /// let start = |name: &str| Cluster::builder(name).config(Config::local()).bind_addr("127.0.0.1:0").start();
 /// let (a, b) = (start("a").await?, start("b").await?);
 /// b.join(&[&a.view().local().addr.to_string()]).await?;
-/// assert!(a.ready(Until::Members(2), Duration::from_secs(5)).await?);
+/// assert!(a.ready(Until::Members(2), Duration::from_secs(5)).await?.is_met());
 /// b.leave(Duration::from_secs(1)).await?;
 /// b.shutdown().await;
 /// # a.shutdown().await;
@@ -172,8 +176,7 @@ impl Cluster {
         !self.node().core.is_stopped()
     }
 
-    /// Waits until a membership condition is true. Returns `Ok(false)` if the timeout `within` expires first, so check
-    /// the value: `?` alone does not notice a timeout.
+    /// Waits until a membership condition is true. The result says whether that happened within the timeout `within`.
     ///
     /// The condition is an [`Until`](crate::Until), such as a minimum number of members, or any predicate on
     /// the [`View`]. For a readiness probe, use [`readiness`](Self::readiness) instead.
@@ -182,7 +185,7 @@ impl Cluster {
     /// # use {actix_memberlist::{Cluster, View}, std::time::Duration};
     /// # async fn example(node: Cluster) -> Result<(), Box<dyn std::error::Error>> {
     /// let has_database = |view: &View| view.alive().any(|member| member.tags.contains_key("database"));
-    /// if !node.ready(has_database, Duration::from_secs(10)).await? {
+    /// if !node.ready(has_database, Duration::from_secs(10)).await?.is_met() {
     ///     return Err("no database has joined".into());
     /// }
     /// # Ok(())
@@ -191,8 +194,8 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.
-    pub async fn ready(&self, until: impl Into<Condition>, within: Duration) -> Result<bool, Stopped> {
-        self.node().ready(until.into(), within).await
+    pub async fn ready(&self, until: impl Into<Condition>, within: Duration) -> Result<Reached, Stopped> {
+        self.node().ready(until.into(), within).await.map(Reached)
     }
 
     /// Returns a handle for injecting network faults between this node and its peers. No faults are active by
@@ -369,14 +372,14 @@ impl Cluster {
     /// Services should use [`GracefulShutdown`](crate::GracefulShutdown), which drains requests first. A
     /// leave has these steps:
     ///
-    /// 1. Actors registered with [`before_leave`](Cluster::before_leave) hand off their work. Keyed actors,
-    ///    singletons and jobs do this automatically. [`LeaveReport::lost_states`] counts the actor states that did
-    ///    not reach another node.
+    /// 1. Keyed actors, singletons and jobs are handed off. [`LeaveReport::lost_states`] counts the actor states that
+    ///    did not reach another node. If the application has a [`before_leave`](Cluster::before_leave) handler, the node
+    ///    meanwhile refuses messages as in the next step, and then runs that handler.
     /// 2. The application's handlers refuse new messages from peers with `NotSent::Never(Busy)`. Accepted messages and
     ///    outgoing uploads get all but 4 s of the remaining time, and at least half. Handlers can still send requests.
     ///    [`LeaveReport::unhandled`] counts the messages that remain. A handler that awaits `leave` therefore waits
     ///    for itself, so spawn the call instead.
-    /// 3. Shared maps are handed off. [`LeaveReport::lost_maps`] lists the maps that no member accepted.
+    /// 3. Shared maps and states are handed off. [`LeaveReport::lost_maps`] lists those that no member accepted.
     /// 4. Outgoing messages and responses are delivered, as far as time allows.
     /// 5. The leave message is sent. It replaces any queued updates about this node.
     ///

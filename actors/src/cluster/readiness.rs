@@ -1,7 +1,7 @@
 //! Decides whether a replica is *ready* for the requests of clients, and whether it is *eligible* for work, which
 //! means keyed actors, singletons and jobs.
 //!
-//! Both depend on the replica's [`Phase`], on whether its node has joined, and on the application's readiness checks.
+//! Both depend on the replica's [`Stage`], on whether its node has joined, and on the application's readiness checks.
 //! Most checks must pass before the replica gets work. The others wait for that work to arrive.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -13,7 +13,7 @@ use std::time::Duration;
 use memberlist_protocol::internal::{lock, panic_error};
 use tokio::time::sleep;
 
-use crate::cluster::life::Phase;
+use crate::cluster::life::Stage;
 use crate::cluster::readiness_checks::{CheckProgress, CheckStage};
 use crate::cluster::{Cluster, WeakCluster};
 use crate::joining::attempts::SLOW_START_THRESHOLD;
@@ -27,15 +27,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const PANIC_BACKOFF: Duration = Duration::from_secs(10);
 
 /// The condition that the readiness probe reports as pending until `GracefulShutdown::run` begins.
-const STARTUP: &str = "the end of the startup";
+const STARTUP: &str = "the call of `GracefulShutdown::run` that ends the startup";
 
 /// Returns whether a graceful shutdown has begun, or a leave is in progress.
 pub fn is_stopping(cluster: &Cluster) -> bool {
-    cluster.node().life.borrow().phase.is_ending()
+    cluster.node().life.borrow().stage.is_ending()
 }
 
 /// Waits until [`is_stopping`] may have changed since this call.
-pub fn phase_changed(cluster: &Cluster) -> impl Future<Output = ()> + Send + use<> {
+pub fn stage_changed(cluster: &Cluster) -> impl Future<Output = ()> + Send + use<> {
     let mut life = cluster.node().life.follow();
     async move {
         let _ = life.changed().await;
@@ -48,18 +48,38 @@ fn is_blocked(cluster: &Cluster) -> bool {
     core.pulse.is_blocked(&core.clock) && !core.is_stopped()
 }
 
-/// Returns the same as [`Cluster::readiness`], but does not end the application's startup. If
-/// `awaits_startup` is set, the replica is not ready until that startup is over. This runs the pending checks, and logs
-/// the progress.
-pub fn readiness(cluster: &Cluster, awaits_startup: bool) -> Readiness {
+/// Implements [`Cluster::readiness`].
+pub(super) fn readiness(cluster: &Cluster) -> Readiness {
+    match readiness_despite_drain(cluster) {
+        readiness @ (Readiness::Blocked | Readiness::Stopped) => readiness,
+        _ if is_drained(cluster) => Readiness::Drained,
+        readiness => readiness,
+    }
+}
+
+pub(crate) fn readiness_despite_drain(cluster: &Cluster) -> Readiness {
+    // A check is application code. Its panic must not stop the metrics and the reports, which show the problem.
+    match catch_unwind(AssertUnwindSafe(|| evaluate(cluster))) {
+        Ok(readiness) => readiness,
+        Err(_panic) => Readiness::Waiting(vec!["a readiness check that panics".to_owned()]),
+    }
+}
+
+/// Returns whether the node has the [`DRAIN_TAG`].
+pub fn is_drained(cluster: &Cluster) -> bool {
+    cluster.node().core.view.borrow().local().tags().contains_key(DRAIN_TAG)
+}
+
+/// Runs the pending checks, and logs the progress. A drain is ignored.
+fn evaluate(cluster: &Cluster) -> Readiness {
     if is_blocked(cluster) {
         return Readiness::Blocked;
     }
-    let phase = cluster.node().phase();
-    if phase == Phase::Stopped {
+    let stage = cluster.node().stage();
+    if stage == Stage::Stopped {
         return Readiness::Stopped;
     }
-    if phase.is_ending() {
+    if stage.is_ending() {
         return Readiness::ShuttingDown;
     }
     let join_state = cluster.join_state();
@@ -70,7 +90,7 @@ pub fn readiness(cluster: &Cluster, awaits_startup: bool) -> Readiness {
     let checks = &cluster.node().checks;
     // `run` returns the descriptions of the checks that have not passed yet.
     let mut awaited = checks.run(CheckStage::BeforeWork);
-    if awaits_startup && phase == Phase::Starting {
+    if stage == Stage::Starting {
         awaited.push(STARTUP.to_owned());
     }
     // The checks that wait for work run last. An ineligible replica has no work to wait for, so they would pass too
@@ -79,31 +99,21 @@ pub fn readiness(cluster: &Cluster, awaits_startup: bool) -> Readiness {
         awaited = checks.run(CheckStage::AfterWork);
     }
 
-    log_progress(cluster, phase, &awaited);
+    log_progress(cluster, &awaited);
     if awaited.is_empty() { Readiness::Ready } else { Readiness::Waiting(awaited) }
 }
 
-/// Records that the application or its platform checks the readiness. That needs a lock, which a blocked thread may hold.
-pub(super) fn note_check(cluster: &Cluster) {
-    if !is_blocked(cluster) {
-        cluster.node().joining.attempts.note_readiness_check();
-    }
-}
-
 /// Logs once that the replica is ready, and once what it waits for if its start is slow.
-fn log_progress(cluster: &Cluster, phase: Phase, awaited: &[String]) {
+fn log_progress(cluster: &Cluster, awaited: &[String]) {
     let mut progress = lock(&cluster.node().checks.progress);
     if *progress == CheckProgress::WasReady {
         return;
     }
 
     if awaited.is_empty() {
-        // A caller that does not await the startup gets here while the application is still starting.
-        if phase != Phase::Starting {
-            *progress = CheckProgress::WasReady;
-            let uptime = Duration::from_millis(cluster.node().core.clock.read());
-            tracing::info!(node = %cluster.view().local().name(), after = ?uptime, "this replica is ready");
-        }
+        *progress = CheckProgress::WasReady;
+        let uptime = Duration::from_millis(cluster.node().core.clock.read());
+        tracing::info!(node = %cluster.view().local().name(), after = ?uptime, "this replica is ready");
         return;
     }
 
@@ -124,7 +134,7 @@ fn log_progress(cluster: &Cluster, phase: Phase, awaited: &[String]) {
 
 /// Ends the application's startup. Polls the checks, so that the log reports when the replica has become ready.
 pub(super) fn begin_serving(cluster: &Cluster) {
-    cluster.node().life.advance(Phase::Serving);
+    cluster.node().life.advance(Stage::Serving);
     start_polling(cluster);
 }
 
@@ -135,7 +145,7 @@ pub fn eligibility(cluster: &Cluster) -> Eligibility {
     let eligibility = peek_eligibility(cluster);
     if eligibility == Eligibility::Eligible {
         // A `GracefulShutdown` that is created later must not move the replica's work away and back again.
-        cluster.node().life.advance(Phase::Started);
+        cluster.node().life.advance(Stage::Started);
     }
     eligibility
 }
@@ -153,11 +163,11 @@ pub fn peek_eligibility(cluster: &Cluster) -> Eligibility {
         // The application may have no probe that would run the checks.
         start_polling(cluster);
         Eligibility::Starting
-    } else if life.startup == Phase::Starting {
+    } else if life.startup == Stage::Starting {
         Eligibility::Starting
-    } else if life.phase.is_ending() {
+    } else if life.stage.is_ending() {
         Eligibility::Stopping
-    } else if cluster.node().core.view.borrow().local().tags().contains_key(DRAIN_TAG) {
+    } else if is_drained(cluster) {
         Eligibility::Drained
     } else {
         Eligibility::Eligible
@@ -223,16 +233,14 @@ impl Poller {
 }
 
 /// Runs the pending checks, and returns whether the replica is still waiting. A replica that is serving waits until it
-/// is ready. In any other phase, it waits only for the checks that keep it from getting work.
+/// is ready. In any other stage, it waits only for the checks that keep it from getting work.
 fn run_checks(cluster: &Cluster) -> bool {
     let node = cluster.node();
-    if node.phase() != Phase::Serving {
+    if node.stage() != Stage::Serving {
         let failed = node.checks.run(CheckStage::BeforeWork);
         return !failed.is_empty();
     }
 
-    let awaits_startup = true;
-    let readiness = readiness(cluster, awaits_startup);
     // A node that has left does not become ready by waiting.
-    !matches!(readiness, Readiness::Ready | Readiness::NotJoined(JoinState::Left))
+    !matches!(evaluate(cluster), Readiness::Ready | Readiness::NotJoined(JoinState::Left))
 }

@@ -8,20 +8,24 @@
 //! registration. The `handler_id` lets senders choose between several handlers of one message type.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use actix::{Addr, Message, Recipient};
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::shared_state::MAX_KEY;
 
+use crate::cluster::handle::HandleContext;
 use crate::cluster::pump;
 use crate::cluster::pump::Events;
 use crate::context::NodeShared;
 use crate::context::actor_messages::{SharedStateRegistration, ToDelegates};
+use crate::context::state_holders::StateHolders;
 use crate::messaging::detached::Subscriber;
 use crate::messaging::handlers::{Batch, FlowGate, Forward, HandlerOwner, HandlerRegistration};
 use crate::messaging::responses::Handled;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::{FromPeer, PeerMessage, Request};
+use crate::public_types::readiness::ReadinessCheck;
 use crate::public_types::upload::Upload;
 use crate::public_types::{
     LinkEvent, MemberEvent, NodeEvent, Pinged, Replay, SharedState, UserBytes, peer_message,
@@ -50,6 +54,8 @@ pub(crate) struct Registration {
     served: Option<ServedType>,
     /// `None` unless the registration is for events.
     pub(super) subscriber: Option<Subscriber>,
+    /// `None` unless the registration is for a shared state of the application.
+    holders: Option<Arc<StateHolders>>,
     is_actor_running: Box<dyn Fn() -> bool + Send>,
     build_message: BuildMessage,
 }
@@ -90,6 +96,7 @@ impl Registration {
             purpose: purpose.into(),
             served: None,
             subscriber: None,
+            holders: None,
             is_actor_running: Box::new(move || actor.connected()),
             build_message: Box::new(build_message),
         }
@@ -120,17 +127,36 @@ impl Registration {
         None
     }
 
-    /// Marks a handler as one of the library's own; see [`HandlerOwner::Library`].
+    /// Marks a handler or a shared state as one of the library's own; see [`HandlerOwner::Library`].
     pub(crate) fn of_library(self) -> Self {
         let build_original = self.build_message;
         let build_message: BuildMessage = Box::new(move |shared, number| {
             let mut message = build_original(shared, number);
-            if let ToDelegates::Serve(handler) = &mut message {
-                handler.owner = HandlerOwner::Library;
+            match &mut message {
+                ToDelegates::Serve(handler) => handler.owner = HandlerOwner::Library,
+                ToDelegates::Share(state) => state.holders = None,
+                _ => {}
             }
             message
         });
-        Self { build_message, ..self }
+        Self { build_message, holders: None, ..self }
+    }
+
+    /// For a shared state, keeps a starting replica unready until it has read a holder's copy, or has found no holder. A
+    /// replica that is already serving must not lose its work.
+    pub(crate) fn hold_readiness(&self, node: &HandleContext) {
+        let Some(holders) = self.holders.clone().filter(|_| !node.core.intake.has_started()) else { return };
+        let view = node.core.view.follow();
+        let accepts_unreadable = node.state_settings.accepts_unreadable;
+        let description = format!("a readable copy of the shared value {:?}", self.purpose);
+        node.checks.add(ReadinessCheck::new(description, move || {
+            // In this order, a holder that the search finds at its very end still counts.
+            let is_searched = holders.is_searched.load(Relaxed);
+            match holders.has_read_any(&view.borrow()) {
+                Some(has_read) => has_read || (is_searched && accepts_unreadable),
+                None => is_searched,
+            }
+        }));
     }
 }
 
@@ -293,6 +319,7 @@ impl Registration {
         peer_message::check::<M>();
         let served = ServedType { message_type: MessageType::of::<M>(), delivery: Delivery::Message };
         Self {
+            holders: None,
             purpose: M::KIND.to_owned(),
             served: Some(served),
             subscriber: None,
@@ -305,29 +332,36 @@ impl Registration {
 /// Actors whose state is exchanged with peers during push/pull.
 impl Registration {
     pub(crate) fn share<S: SharedState>(actor: Addr<S>) -> Self {
-        Self::share_as(actor, None)
+        Self::share_as(actor, None, Arc::default())
     }
 
     /// If `state_type` is set, a peer's state is checked against this type before it is merged.
-    pub(crate) fn share_as<S: SharedState>(actor: Addr<S>, state_type: Option<MessageType>) -> Self {
+    pub(crate) fn share_as<S: SharedState>(
+        actor: Addr<S>,
+        state_type: Option<MessageType>,
+        holders: Arc<StateHolders>,
+    ) -> Self {
         const { assert!(!S::KEY.is_empty() && S::KEY.len() <= MAX_KEY, "KEY must be 1 to 255 bytes long") };
 
         // The same actor exports its own state, and merges the states of peers.
         let exporter = actor.clone().recipient();
         let merger = actor.recipient();
 
-        Self::new(S::KEY, exporter.clone(), move |shared, number| {
+        let own_holders = Some(holders.clone());
+        let registration = Self::new(S::KEY, exporter.clone(), move |shared, number| {
             let merges = SubscriberQueue::new(MAX_PENDING_MERGES, MAX_QUEUED_BYTES, Overflow::Refuse);
             let pump: Pump = Box::pin(pump::pump(merges.clone(), merger, shared.core.clone()));
             ToDelegates::Share(SharedStateRegistration {
                 number,
                 key: S::KEY,
                 state_type,
+                holders: Some(holders),
                 export: exporter,
                 merges,
                 pump: Some(pump),
                 left_out: false,
             })
-        })
+        });
+        Self { holders: own_holders, ..registration }
     }
 }

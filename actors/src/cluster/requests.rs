@@ -11,6 +11,7 @@ use memberlist_protocol::wire::message::Ack;
 use tokio::sync::oneshot;
 
 use crate::cluster::handle::HandleContext;
+use crate::cluster::life::Stage;
 use crate::cluster::registration::Registration;
 use crate::cluster::rotation::dead;
 use crate::context::actor_messages::{OwnUpdate, ToDelegates, ToState};
@@ -63,6 +64,9 @@ impl HandleContext {
             return Err(JoinError::Left);
         }
 
+        if self.life.borrow().startup >= Stage::Started || self.core.intake.has_started() {
+            self.joining.attempts.note_join_while_serving();
+        }
         let join = join::join(self.joining.clone(), seed::split_all(seeds), JoinRequester::Application);
         match self.run_on_node_thread(join).await {
             Ok(Some(result)) => result,
@@ -155,6 +159,7 @@ impl HandleContext {
 
     /// Registers an actor until the returned subscription is dropped.
     pub(crate) fn register(&self, mut registration: Registration) -> Result<Subscription, Stopped> {
+        registration.hold_readiness(self);
         let number = self.core.next_id();
         let subscriber = registration.subscriber.take();
         let message = registration.into_message(&self.shared, number);

@@ -7,8 +7,7 @@ use bytes::Bytes;
 use memberlist_protocol::membership::{NodeId, canonical};
 
 use super::Cluster;
-use crate::cluster::fanout::Select;
-use crate::cluster::registration::DEFAULT_HANDLER;
+use crate::cluster::fanout::{Select, peer_or_loopback};
 use crate::context::actor_messages::{AfterPing, ToDetector, WhenAlone};
 use crate::context::datagrams::{Target, UntypedDatagram};
 use crate::messaging::own_broadcasts::{Broadcast, BroadcastSent};
@@ -37,8 +36,8 @@ impl Cluster {
     /// Messages go to the local handlers without a network connection. Ordering, delivery results and
     /// backpressure are the same as for a remote peer.
     pub fn loopback(&self) -> Peer {
-        let local_id = self.node().core.view.borrow().local().id.clone();
-        Peer::new(local_id, self.node().messaging.clone()).into_numbered(DEFAULT_HANDLER)
+        let view = self.node().core.view.borrow();
+        peer_or_loopback(&self.node().messaging, &view, &view.local().id)
     }
 
     /// Returns a handle to every other member that is alive or suspect.
@@ -138,8 +137,8 @@ impl Cluster {
     /// A node that knows no other member, not even a dead or left member, holds its broadcasts until it has a
     /// peer. It holds the newest broadcasts that fit into
     /// [`Config::max_user_broadcasts`](crate::Config::max_user_broadcasts) and
-    /// [`Config::max_user_broadcast_bytes`](crate::Config::max_user_broadcast_bytes), for any length of time. When the
-    /// first peer joins, the broadcasts that did not fit are counted as `pruned`.
+    /// [`Config::max_user_broadcast_bytes`](crate::Config::max_user_broadcast_bytes), each for at most
+    /// [`Config::link_window`](crate::Config::link_window). When the first peer joins, the others are counted as `pruned`.
     ///
     /// # Errors
     /// - [`SendError::TooLarge`] if the message exceeds

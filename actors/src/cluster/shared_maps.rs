@@ -171,7 +171,7 @@ fn replicator_registrations(replicator: Addr<Replicator>) -> [Registration; 12] 
         with_sender(&actor, PeerCall::Announce),
         with_sender(&actor, PeerCall::Changes),
         Registration::events(replicator.clone().recipient(), Replay::None),
-        Registration::share(replicator),
+        Registration::share(replicator).of_library(),
     ]
 }
 

@@ -19,6 +19,8 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::handle::{HandleContext, NodeThread};
 use crate::cluster::registration::{DEFAULT_HANDLER, Registration};
 use crate::context::actor_messages::WhenAlone;
+use crate::context::state_holders::{Deliver, StateHolders};
+use crate::messaging::peer::Peer;
 use crate::metrics::DropReason;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::PeerMessage;
@@ -90,8 +92,12 @@ pub trait SharedValue: Serialize + DeserializeOwned + Send + Sync + 'static {
 ///
 /// To start replication, pass the handle to
 /// [`ClusterBuilder::share_value`](crate::ClusterBuilder::share_value) or
-/// [`Cluster::share_value`](crate::Cluster::share_value). A joining node exchanges the whole value with its
-/// peers.
+/// [`Cluster::share_value`](crate::Cluster::share_value). The node then fetches the value from a member that shares it,
+/// and hands it to such a member when it leaves. Each search tries up to 128 members.
+///
+/// A starting replica does not become ready while it can read no serving member's copy, unless it
+/// [accepts that](crate::ClusterBuilder::accept_unreadable_states). If no member takes the value in a leave,
+/// [`lost_maps`](crate::LeaveReport::lost_maps) lists its key.
 ///
 /// The encoded size of all shared state on a node is limited to
 /// [`Config::max_shared_state`](crate::Config::max_shared_state) (8 MiB by default), and to half of
@@ -241,7 +247,7 @@ impl<T: SharedValue> Shared<T> {
         if node.core.is_stopped() {
             return Err(SendError::Stopped.into());
         }
-        if node.messaging.links.is_leaving() {
+        if node.local_maps.refuses_writes() {
             return Err(SendError::Leaving.into());
         }
         self.check_capacity(change_len, node.shared.max_share(T::KEY))?;
@@ -328,7 +334,8 @@ impl<T: SharedValue> Shared<T> {
         // The mailbox is created here, because the address is needed before the actor runs on its thread.
         let (sender, mailbox) = channel::channel(UNBOUNDED_MAILBOX);
         let address = Addr::new(sender);
-        let actor = SharedValueActor { shared: self.clone(), node: node.clone() };
+        let holders = Arc::new(StateHolders::new(deliver::<T>(&node)));
+        let actor = SharedValueActor { shared: self.clone(), node: node.clone(), holders: holders.clone() };
         start_actor(actor, mailbox, &node)?;
 
         // The value may have been attached before, to a node that has stopped with a broadcast still scheduled.
@@ -336,10 +343,20 @@ impl<T: SharedValue> Shared<T> {
         *attachment = Some((node, address.downgrade()));
 
         let state_type = MessageType::of::<Change<T>>();
-        let push_pull = Registration::share_as(address.clone(), Some(state_type));
+        let push_pull = Registration::share_as(address.clone(), Some(state_type), holders);
         let changes = Registration::messages::<Change<T>>(DEFAULT_HANDLER, None, address.recipient());
         Ok([push_pull, changes.of_library()])
     }
+}
+
+/// Returns the function with which a leaving node asks a holder to merge the whole value, if the wire protocol allows that.
+fn deliver<T: SharedValue>(node: &HandleContext) -> Option<Deliver> {
+    let messaging = node.messaging.clone();
+    let deliver: Deliver = Box::new(move |holder, value, timeout| {
+        let response = Peer::new(holder, messaging.clone()).request::<Change<T>>(Ok(value), timeout);
+        Box::pin(async { response.await.is_ok() })
+    });
+    node.core.config.wire.has_typed_messages().then_some(deliver)
 }
 
 /// Starts the actor that replicates a `Shared` value. The actor runs until the node drops the actor's
@@ -384,6 +401,7 @@ impl<T: SharedValue> PeerMessage for Change<T> {
 struct SharedValueActor<T: SharedValue> {
     shared: Shared<T>,
     node: Arc<HandleContext>,
+    holders: Arc<StateHolders>,
 }
 
 impl<T: SharedValue> SharedValueActor<T> {
@@ -511,6 +529,9 @@ impl<T: SharedValue> Handler<Merge> for SharedValueActor<T> {
             return;
         };
         self.merge_from_peer(other, merge.state.len());
+
+        let is_readable = true;
+        self.holders.note(&merge.from, is_readable, &self.node.core.view.borrow());
     }
 }
 

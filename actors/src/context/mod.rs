@@ -13,6 +13,7 @@ mod probation;
 pub(crate) mod queued_broadcast;
 mod routes;
 pub(crate) mod shared;
+pub(crate) mod state_holders;
 pub(crate) mod streams;
 
 pub(crate) use self::local::NodeLocal;

@@ -5,7 +5,7 @@ use memberlist_protocol::keyring::Keys;
 
 use crate::assembly::builder::ClusterBuilder;
 
-pub use crate::assembly::environment::mistakes::{is_unknown_variable, stray_character};
+pub use crate::assembly::environment::mistakes::{AGENT_VARIABLES, is_unknown_variable, stray_character};
 pub use crate::assembly::environment::written_keys::WrittenKeys;
 pub use crate::assembly::environment::{builder_from_variables, parse_dead_retention};
 pub use crate::runtime::text_file::{decode_text, read_text_file};

@@ -5,14 +5,14 @@
 
 use std::sync::Arc;
 
-use actix::Recipient;
+use actix::{Addr, Recipient};
 
 use crate::cluster::registration::{DEFAULT_HANDLER, Registration};
 use crate::context::actor_messages::Backlog;
 use crate::peer_messages::{FromPeer, Upload};
 use crate::public_types::peer_message::check_numbered;
 use crate::runtime::trace_hook::SpanLabel;
-use crate::{Cluster, PeerMessage, Request, SpanRelation, Stopped, Subscription};
+use crate::{BeforeLeave, Cluster, PeerMessage, Request, SharedState, SpanRelation, Stopped, Subscription};
 
 pub use crate::messaging::handlers::{Batch, Call, CallResponder, FlowGate};
 pub use crate::messaging::traced_response::instrument_response;
@@ -69,6 +69,17 @@ impl LibraryHandlers<'_> {
     ) -> Result<Subscription, Stopped> {
         check_numbered::<M>();
         self.register(Registration::uploads(number, to))
+    }
+
+    /// Like [`Cluster::share`], but the node neither searches for the state's holders nor reports its loss.
+    pub fn share<S: SharedState>(self, actor: Addr<S>) -> Result<Subscription, Stopped> {
+        self.register(Registration::share(actor))
+    }
+
+    /// Like [`Cluster::before_leave`], but the message arrives at the start of the leave, and a failure is not counted.
+    pub fn before_leave(self, to: Recipient<BeforeLeave>) {
+        let Self(cluster) = self;
+        cluster.node().library_hooks.add(to);
     }
 
     fn register(self, registration: Registration) -> Result<Subscription, Stopped> {

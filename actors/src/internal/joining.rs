@@ -1,16 +1,18 @@
 //! The progress of a node's join.
-//!
-//! A *probe* is a check of the node's readiness.
 
 use crate::cluster::Cluster;
 
 pub use crate::joining::decision::{Basis, Decision};
 pub use crate::joining::health::{DNS_ADVICE, JoinHealth, OddSide, START_PERIOD};
 
-/// Returns whether the node has found its cluster. A node that is barred from work counts as searching.
+/// Returns whether the node has found its cluster.
 pub fn join_decision(cluster: &Cluster) -> Decision {
-    let decision = cluster.node().joining.attempts.decision();
-    if decision.allows_work() && is_barred_from_work(cluster) { Decision::Searching } else { decision }
+    cluster.node().joining.attempts.decision()
+}
+
+/// Returns whether the node may take new keys, and run singletons and jobs.
+pub fn may_take_work(cluster: &Cluster) -> bool {
+    join_decision(cluster) != Decision::Refused && !is_barred_from_work(cluster)
 }
 
 /// Returns whether the node is in its cluster, and if not, why not.
@@ -25,12 +27,7 @@ pub fn is_new(cluster: &Cluster) -> bool {
     node.joining.attempts.is_new(&node.core)
 }
 
-/// Returns whether the application or its platform has checked the readiness.
-pub fn is_probed(cluster: &Cluster) -> bool {
-    cluster.node().joining.attempts.is_probed()
-}
-
-/// Returns whether the node must give up its work, because a probe waits for it to find its cluster.
+/// Returns whether the node must give up its work, because it has not found its cluster.
 pub fn is_barred_from_work(cluster: &Cluster) -> bool {
     let node = cluster.node();
     let has_pending_checks = node.checks.are_blocking_work();
@@ -46,11 +43,6 @@ pub fn is_presumed_alone(cluster: &Cluster) -> bool {
 /// Returns whether the node has never had a peer, and its seeds cannot name another node.
 pub fn is_only_seed(cluster: &Cluster) -> bool {
     cluster.node().joining.attempts.is_only_seed()
-}
-
-/// Returns whether `MEMBERLIST_JOIN` is set but empty, and the node is reachable from other hosts.
-pub fn lacks_seeds(cluster: &Cluster) -> bool {
-    cluster.node().joining.attempts.lacks_seeds()
 }
 
 /// Returns the seeds that have been failing for the start period, although the node has found its cluster.

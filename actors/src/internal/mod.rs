@@ -36,5 +36,6 @@ pub use memberlist_protocol::wire::native::encode_payload;
 // Helpers that all crates share.
 pub use memberlist_protocol::debug_as_display;
 pub use memberlist_protocol::internal::{
-    Backoff, SortedMap, SortedSet, ignore_poison, lock, panic_error, panic_message, without_secrets,
+    Backoff, SortedMap, SortedSet, ignore_poison, lock, panic_error, panic_message, rendezvous,
+    without_secrets,
 };

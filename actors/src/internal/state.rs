@@ -10,8 +10,8 @@ use crate::member_info::UpdateError;
 use crate::runtime::now;
 use crate::{Cluster, Stopped, View};
 
-pub use crate::cluster::probes::{Probe, ProbeResponse, liveness};
-pub use crate::cluster::readiness::{eligibility, is_stopping, peek_eligibility, phase_changed, readiness};
+pub use crate::cluster::probes::{ProbeResponse, liveness};
+pub use crate::cluster::readiness::{eligibility, is_drained, is_stopping, peek_eligibility, stage_changed};
 pub use crate::public_types::readiness::{DRAIN_TAG, Eligibility, needing_work, with_obstacle};
 pub use crate::runtime::rewritten_sources::SourceProblems;
 

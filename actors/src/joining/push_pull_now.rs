@@ -36,12 +36,12 @@ pub(crate) async fn push_pull_before_leave(shared: &NodeShared) {
 }
 
 /// Returns up to `count` random peers that are alive and not suspected.
-fn choose_partners(core: &Core, count: usize) -> Vec<Arc<Member>> {
+pub(crate) fn choose_partners(core: &Core, count: usize) -> Vec<Arc<Member>> {
     let view = core.view();
     let mut shared_rng = lock(&core.shared_rng);
     let local_id = &view.local().id;
     let is_alive_peer = |member: &Member| member.state == MemberState::Alive && member.id != *local_id;
-    view.members().sample(count, &mut *shared_rng, is_alive_peer)
+    view.members().sample(count.min(view.alive_count()), &mut *shared_rng, is_alive_peer)
 }
 
 /// Runs a push/pull with `partner`. Returns true on success.

@@ -48,6 +48,11 @@ impl Drop for WritesRefused<'_> {
 }
 
 impl LocalMaps {
+    /// Returns whether a leave has begun to hand over the shared values.
+    pub(crate) fn refuses_writes(&self) -> bool {
+        self.common.is_leaving()
+    }
+
     pub(crate) fn new(node: Arc<MessagingContext>, clock: Arc<dyn Network>) -> Self {
         let common = Common { node, clock, leaves_in_progress: 0.into(), is_shutting_down: false.into() };
         Self { common: Arc::new(common), by_name: Mutex::default() }

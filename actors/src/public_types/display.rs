@@ -69,6 +69,13 @@ fn describe_update(before: &Member, after: &Member) -> String {
         parts.push(format!("its versions: protocol {protocol}, delegate {delegate}"));
     }
 
+    if after.phase() != before.phase() {
+        if parts.is_empty() {
+            return format!("is {}", after.phase());
+        }
+        parts.push(format!("its phase: {}", after.phase()));
+    }
+
     if parts.is_empty() {
         return "was updated".to_owned();
     }

@@ -250,6 +250,9 @@ pub enum SendError {
     /// [`Remote::send`](crate::Remote::send) returns this error, because the other calls wait.
     #[error("the address's node is not known yet; use send_wait, which waits for it")]
     UnknownNode,
+    /// The [`Ring`](crate::Ring) is empty.
+    #[error("the key has no owner, because no serving member has the ring's tag")]
+    NoOwner,
 }
 
 memberlist_protocol::debug_as_display!(SendError);

@@ -34,7 +34,7 @@ pub enum MemberEvent {
         /// The member.
         member: Arc<Member>,
     },
-    /// A member has changed its address, metadata, tags or protocol versions.
+    /// A member has changed its [phase](Member::phase), address, metadata, tags or protocol versions.
     #[doc(alias = "NotifyUpdate")]
     Updated {
         /// The sequence number of the event.
@@ -360,8 +360,7 @@ pub struct Pinged {
 #[rtype(result = "()")]
 #[non_exhaustive]
 pub struct BeforeLeave {
-    /// The maximum time that the node waits for the actor's response, measured from when the node began to
-    /// leave.
+    /// The maximum time that the node waits for the actor's response, measured from when it sent this message.
     pub within: Duration,
     /// The time at which the node stops waiting. Use this if the message may have been delayed in a mailbox.
     pub deadline: std::time::Instant,

@@ -83,6 +83,27 @@ pub enum Until {
     },
 }
 
+/// Whether [`Cluster::ready`](crate::Cluster::ready) has seen its condition before the timeout.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[must_use = "the wait may have timed out; check `is_met`"]
+pub struct Reached(pub(crate) bool);
+
+impl Reached {
+    /// Returns `false` after a timeout.
+    #[must_use]
+    pub fn is_met(self) -> bool {
+        self.0
+    }
+}
+
+impl std::ops::Not for Reached {
+    type Output = bool;
+
+    fn not(self) -> bool {
+        !self.is_met()
+    }
+}
+
 /// The condition that [`Cluster::ready`](crate::Cluster::ready) waits for. It can be created from an
 /// [`Until`], or from any predicate on the [`View`].
 pub struct Condition(pub(crate) Awaited);

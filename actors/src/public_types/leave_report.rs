@@ -32,7 +32,7 @@ pub struct LeaveReport {
     ///
     /// These cases are the reasons `unconfirmed` and `unsaved` of the metric `memberlist_keyed_lost_states`.
     pub uncertain_states: u64,
-    /// The names of the shared maps, sets, cells and counters whose entries will be lost when this node
+    /// The names of the shared maps, sets, cells, counters and custom states whose entries will be lost when this node
     /// stops. A shared value is listed if both of these conditions are true:
     ///
     /// - The value is not persisted to a file.
@@ -41,6 +41,8 @@ pub struct LeaveReport {
     /// A member accepts a handoff only for the shared values that it has opened, so open shared values at
     /// startup.
     pub lost_maps: Vec<String>,
+    /// The number of the application's handlers of [`BeforeLeave`](crate::Cluster::before_leave) that have failed.
+    pub failed_handoffs: u64,
     /// True if a graceful shutdown gave up waiting for the server to finish its open requests. Always false
     /// in the result of `Cluster::leave`.
     pub requests_abandoned: bool,
@@ -56,6 +58,7 @@ impl LeaveReport {
             lost_states: 0,
             uncertain_states: 0,
             lost_maps: Vec::new(),
+            failed_handoffs: 0,
             requests_abandoned: false,
         }
     }

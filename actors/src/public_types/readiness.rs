@@ -43,6 +43,8 @@ pub enum Readiness {
     Stopped,
     /// The node's thread has not run for 30 s, for example because a write to the log is blocked.
     Blocked,
+    /// An operator has drained the replica.
+    Drained,
 }
 
 impl Readiness {
@@ -61,6 +63,7 @@ impl fmt::Display for Readiness {
             Self::ShuttingDown => f.write_str("shutting down"),
             Self::Stopped => f.write_str("stopped"),
             Self::Blocked => f.write_str("the node's thread is blocked"),
+            Self::Drained => f.write_str("drained"),
         }
     }
 }
@@ -103,8 +106,8 @@ impl ReadinessCheck {
     /// Creates a readiness check. In the output of a readiness probe, `description` appears after the words
     /// "waiting for", as in "waiting for the database".
     ///
-    /// Each probe calls `condition` until it returns true, so the closure must not block. If the replica has
-    /// keyed actors, singletons, jobs or a `GracefulShutdown`, a background thread also calls it ten times a second.
+    /// Each probe calls `condition` until it returns true, so the closure must not block. Until the replica is serving,
+    /// a background thread also calls it ten times a second.
     /// The node owns the check, so capture a [`WeakCluster`](crate::WeakCluster) rather than a `Cluster`.
     pub fn new(description: impl Into<String>, condition: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         let description: String = description.into();

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 
-use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::membership::{NodeId, Phase};
 
 use super::Core;
 use crate::metrics::DropReason;
@@ -24,6 +24,9 @@ pub(crate) struct Intake {
     lost: AtomicU64,
     /// The number of leaves in progress that refuse messages.
     active_leaves: AtomicUsize,
+    /// The number of leaves that wait for the application's handlers of `BeforeLeave`, which count as accepted work.
+    handoffs: AtomicUsize,
+    has_started: AtomicBool,
     has_left: AtomicBool,
     /// Counts the nested requests by its reference count: each [`NestedRequest`] holds a clone.
     nested_token: Arc<()>,
@@ -85,7 +88,7 @@ impl Core {
 }
 
 impl Intake {
-    /// Returns `None` if all unfinished messages are nested requests. Further requests are then refused, because a
+    /// Returns `None` if all accepted work consists of nested requests. Further requests are then refused, because a
     /// steady local caller would otherwise prolong the leave.
     fn begin_nested_request(&self) -> Option<NestedRequest> {
         let request = NestedRequest { _token: self.nested_token.clone() };
@@ -93,7 +96,26 @@ impl Intake {
         // Both counts include the new request. The reference that `Intake` itself holds is not a request.
         let unfinished_count = self.unfinished();
         let nested_count = Arc::strong_count(&self.nested_token) as u64 - 1;
-        (unfinished_count > nested_count).then_some(request)
+        (unfinished_count > nested_count || self.handoffs.load(SeqCst) > 0).then_some(request)
+    }
+
+    /// Returns the phase that the node should publish.
+    pub(crate) fn phase(&self) -> Phase {
+        if self.is_leaving() {
+            Phase::Leaving
+        } else if self.has_started() {
+            Phase::Serving
+        } else {
+            Phase::Starting
+        }
+    }
+
+    pub(crate) fn has_started(&self) -> bool {
+        self.has_started.load(SeqCst)
+    }
+
+    pub(crate) fn note_started(&self) {
+        self.has_started.store(true, SeqCst);
     }
 
     pub(crate) fn note_handler(&self) {
@@ -137,9 +159,13 @@ impl Intake {
     }
 
     /// Refuses the messages of peers until the guard is dropped, so that a cancelled leave has no lasting effect.
-    pub(crate) fn refuse(&self) -> RefusalGuard<'_> {
-        self.active_leaves.fetch_add(1, SeqCst);
-        RefusalGuard { intake: self }
+    pub(crate) fn refuse(&self) -> CountGuard<'_> {
+        CountGuard::new(&self.active_leaves)
+    }
+
+    /// Accepts nested requests until the guard is dropped.
+    pub(crate) fn begin_handoff(&self) -> CountGuard<'_> {
+        CountGuard::new(&self.handoffs)
     }
 
     /// Sets whether the node has left, which lasts from its leave message until its next join. The messages of peers
@@ -149,13 +175,20 @@ impl Intake {
     }
 }
 
-/// The guard that [`Intake::refuse`] returns.
-pub(crate) struct RefusalGuard<'a> {
-    intake: &'a Intake,
+/// Adds one to a count for as long as it exists.
+pub(crate) struct CountGuard<'a> {
+    count: &'a AtomicUsize,
 }
 
-impl Drop for RefusalGuard<'_> {
+impl<'a> CountGuard<'a> {
+    fn new(count: &'a AtomicUsize) -> Self {
+        count.fetch_add(1, SeqCst);
+        Self { count }
+    }
+}
+
+impl Drop for CountGuard<'_> {
     fn drop(&mut self) {
-        self.intake.active_leaves.fetch_sub(1, SeqCst);
+        self.count.fetch_sub(1, SeqCst);
     }
 }

@@ -43,7 +43,7 @@
 //! }
 //!
 //! # actix::System::new().block_on(async {
-//! let supervisor = Supervisor::start(RestartPolicy::forever(), |event| println!("{event:?}"));
+//! let supervisor = Supervisor::start(RestartPolicy::default(), |event| println!("{event:?}"));
 //! let divider = supervisor.supervise("divider", 16, || Divider);
 //! assert!(divider.send(Divide(1, 0)).await.is_err());
 //! assert_eq!(divider.send(Divide(6, 3)).await.unwrap(), 2);
@@ -60,10 +60,10 @@
 //! restart.
 //!
 //! # Differences from an unsupervised actor
-//! - A restart calls neither `stopping` nor `stopped`. Put cleanup that must follow a panic into `Drop`.
+//! - An instance that has panicked gets neither `stopping` nor `stopped`. Put its cleanup into `Drop`.
 //! - The actor outlives its last [`Addr`]. An actor for one connection or one job must call `ctx.stop()`.
-//! - After a `ctx.wait`, notifications, timers and streams can take their turn earlier or later. For example, they can
-//!   precede the next message.
+//! - After a `ctx.wait`, notifications, timers and streams can take their turn earlier or later. They also precede a
+//!   message that arrives at the same moment, and those of `started` and of the first messages can swap their turns.
 //! - An actor handles nothing during the delay before its restart.
 //!
 //! # The components of the libraries
@@ -100,7 +100,7 @@
 //! - the task of each seed source (`seeds`), and the watchers of the address and the certificate (`address`,
 //!   `certificate`);
 //! - the writers of the rejoin file and of the log summaries (`rejoin file`, `logs`);
-//! - the task that shows whether the node's thread is running (`pulse`);
+//! - the tasks that show whether the node's thread is running (`pulse`), and that end the starting phase (`phase`);
 //! - the actor of a `Shared` value (`shared value`), on its own thread or on the arbiter that the node was given;
 //! - the task behind the `Recipient`s of a peer, a name or an address (`recipient`);
 //! - the task that polls a peer for `Remote::ended` (`ended`).
@@ -185,6 +185,8 @@ use tokio::time::Instant;
 use self::spawn::spawn;
 use crate::test_hooks::process::Process;
 
+mod feed;
+pub(crate) mod first_starts;
 mod instance;
 mod orders;
 mod panic;
@@ -285,8 +287,8 @@ enum Command {
 impl Supervisor {
     /// Starts a supervisor on the current arbiter.
     ///
-    /// Use [`RestartPolicy::forever`], unless repeated panics should stop all children. The supervisor logs an error
-    /// if it gives up.
+    /// The default policy restarts a child any number of times. With another policy, the supervisor may give up, and then
+    /// logs an error.
     ///
     /// `observer` is called on that arbiter for each event. If `observer` panics, all children are stopped.
     ///
@@ -342,7 +344,7 @@ impl Supervisor {
     /// causes no restart. That includes the end of a stream, on which actix stops an actor by default.
     ///
     /// `factory` creates the first instance during this call, and a new instance after each panic. Keep any state
-    /// that must survive a panic outside the actor, and capture it in `factory`.
+    /// that must survive a panic in an `Rc<RefCell<_>>`, and capture it in `factory`. A `Mutex` would be poisoned.
     pub fn supervise<A: Child>(
         &self,
         name: &'static str,

@@ -12,6 +12,8 @@ use actix::{ActorContext, Addr};
 use tokio::sync::mpsc;
 use tokio::time::error::Elapsed;
 
+use super::feed::Mailbox;
+use super::first_starts::FirstStarts;
 use super::instance::{Instance, Vacancy};
 use super::orders::{Order, OrderReceiver};
 use super::watchdog::Heartbeat;
@@ -109,7 +111,8 @@ impl<A: Child, F: FnMut() -> A + 'static> Shell<A, F> {
         reports: mpsc::UnboundedSender<Box<Report>>,
         heartbeat: Option<Arc<Heartbeat>>,
     ) -> Self {
-        let first_instance = Instance::new(factory(), Vacancy::new(mailbox, addr));
+        let first_instance =
+            Instance::new(factory(), Vacancy::new(Mailbox::new(mailbox, addr), FirstStarts::add(child.name)));
         Self {
             state: Some(ChildState::Running(first_instance)),
             factory,
@@ -153,7 +156,9 @@ impl<A: Child, F: FnMut() -> A + 'static> Shell<A, F> {
     }
 
     fn suspend(&mut self, panic: String) {
-        let Some(ChildState::Running(instance)) = self.state.take() else { return };
+        let Some(ChildState::Running(mut instance)) = self.state.take() else { return };
+        // Dropping a context that is still running would call `stopping` and `stopped` on the broken instance.
+        instance.ctx().terminate();
         let has_progressed = instance.take_progress();
         self.state = Some(ChildState::Panicked(instance));
         self.reporter.report_panic(panic, has_progressed);
@@ -182,9 +187,7 @@ impl<A: Child, F: FnMut() -> A + 'static> Shell<A, F> {
     /// Stops the child actor, and polls its context until the actor has finished or [`STOP_TIMEOUT`] has passed.
     /// The polling ensures that the actor's lifecycle hooks run normally, and not while a panic is unwinding.
     async fn stop(&mut self) {
-        let Some(ChildState::Running(instance) | ChildState::Panicked(instance)) = &mut self.state else {
-            return;
-        };
+        let Some(ChildState::Running(instance)) = &mut self.state else { return };
         instance.ctx().stop();
 
         let stopped = CatchPanic(poll_fn(|cx| instance.poll(cx)));

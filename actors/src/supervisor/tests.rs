@@ -103,7 +103,7 @@ impl Bench {
 #[test]
 fn panicked_child_loses_one_message_and_keeps_its_address() {
     paused(async {
-        let bench = Bench::new(RestartPolicy::default());
+        let bench = Bench::new(RestartPolicy::escalating());
         let worker = bench.worker("worker");
         worker.do_send(Job::Note(1));
         let lost = worker.send(Job::Panic);
@@ -121,7 +121,7 @@ fn panicked_child_loses_one_message_and_keeps_its_address() {
 #[test]
 fn thousand_panics_lose_no_other_message_and_keep_the_order() {
     paused(async {
-        let policy = RestartPolicy { immediate: u32::MAX, ..RestartPolicy::default() };
+        let policy = RestartPolicy { immediate: u32::MAX, ..RestartPolicy::escalating() };
         let bench = Bench::new(policy);
         let worker = bench.worker("worker");
         for n in 0..1000 {
@@ -137,7 +137,7 @@ fn thousand_panics_lose_no_other_message_and_keep_the_order() {
 #[test]
 fn panic_in_a_timer_or_in_started_is_caught() {
     paused(async {
-        let bench = Bench::new(RestartPolicy::default());
+        let bench = Bench::new(RestartPolicy::escalating());
         let worker = bench.worker("worker");
         worker.send(Job::PanicLater).await.unwrap();
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -176,7 +176,7 @@ fn timers_of_started_are_not_cancelled_by_the_former_instance() {
         }
     }
     paused(async {
-        let bench = Bench::new(RestartPolicy::default());
+        let bench = Bench::new(RestartPolicy::escalating());
         let ticks: Rc<Cell<u32>> = Rc::default();
         let inner = ticks.clone();
         let ticker = bench.supervisor.supervise("ticker", 0, move || Ticker(inner.clone()));
@@ -190,7 +190,7 @@ fn timers_of_started_are_not_cancelled_by_the_former_instance() {
 #[test]
 fn child_restarts_immediately_three_times_and_then_with_backoff() {
     paused(async {
-        let bench = Bench::new(RestartPolicy::default());
+        let bench = Bench::new(RestartPolicy::escalating());
         let worker = bench.worker("worker");
         let start = Instant::now();
         for _ in 0..3 {
@@ -207,7 +207,7 @@ fn child_restarts_immediately_three_times_and_then_with_backoff() {
 #[test]
 fn restart_backoff_doubles_up_to_its_limit() {
     paused(async {
-        let policy = RestartPolicy { immediate: 0, delayed_before_all: 1000, ..RestartPolicy::default() };
+        let policy = RestartPolicy { immediate: 0, delayed_before_all: 1000, ..RestartPolicy::escalating() };
         let bench = Bench::new(policy);
         let worker = bench.worker("worker");
         for millis in [10, 20, 40, 80, 160, 320, 640, 1000, 1000] {
@@ -231,7 +231,7 @@ fn restart_backoff_doubles_up_to_its_limit() {
 #[test]
 fn supervisor_restarts_all_after_too_many_delayed_restarts_then_gives_up() {
     paused(async {
-        let policy = RestartPolicy { immediate: 0, ..RestartPolicy::default() };
+        let policy = RestartPolicy { immediate: 0, ..RestartPolicy::escalating() };
         let bench = Bench::new(policy);
         let worker = bench.worker("worker");
         let other = bench.worker("other");
@@ -271,7 +271,8 @@ fn supervisor_without_restarts_ends_with_the_first_panic() {
 #[test]
 fn supervisor_that_panics_itself_stops_its_children() {
     paused(async {
-        let supervisor = Supervisor::start(RestartPolicy::default(), |event| panic!("observer of {event:?}"));
+        let supervisor =
+            Supervisor::start(RestartPolicy::escalating(), |event| panic!("observer of {event:?}"));
         let shared = SharedState::default();
         let inner = shared.clone();
         let worker =
@@ -289,7 +290,7 @@ fn supervisor_that_panics_itself_stops_its_children() {
 #[test]
 fn supervisor_stops_the_last_child_first_and_runs_its_hooks() {
     paused(async {
-        let bench = Bench::new(RestartPolicy::default());
+        let bench = Bench::new(RestartPolicy::escalating());
         let first = bench.worker("first");
         let _second = bench.worker("second");
         bench.supervisor.stop().await;
@@ -302,7 +303,7 @@ fn supervisor_stops_the_last_child_first_and_runs_its_hooks() {
 #[test]
 fn task_that_panics_is_an_event_and_disturbs_no_child() {
     paused(async {
-        let bench = Bench::new(RestartPolicy::default());
+        let bench = Bench::new(RestartPolicy::escalating());
         let worker = bench.worker("worker");
         bench.supervisor.spawn("task", async { panic!("in a task") });
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -317,7 +318,7 @@ fn supervisor_reports_that_its_arbiter_is_gone() {
         let arbiter = Arbiter::new();
         let (sender, receiver) = tokio::sync::oneshot::channel();
         arbiter.spawn_fn(move || {
-            let bench = Bench::new(RestartPolicy::default());
+            let bench = Bench::new(RestartPolicy::escalating());
             let worker = bench.worker("worker");
             let _ = sender.send((bench.supervisor.clone(), worker));
         });
@@ -332,7 +333,7 @@ fn supervisor_reports_that_its_arbiter_is_gone() {
 #[test]
 fn supervisor_stops_its_other_children_when_the_arbiter_of_one_is_gone() {
     paused(async {
-        let bench = Bench::new(RestartPolicy::default());
+        let bench = Bench::new(RestartPolicy::escalating());
         let _local = bench.worker("local");
 
         let supervisor = bench.supervisor.clone();

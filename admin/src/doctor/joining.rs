@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 
 use actix_memberlist::discover::Refusal;
 use actix_memberlist::internal::{
-    DNS_ADVICE, JoinHealth, OddSide, absent_seeds, has_dns_failure, is_only_seed, is_stopping, lacks_seeds,
+    DNS_ADVICE, JoinHealth, OddSide, absent_seeds, has_dns_failure, is_only_seed, is_stopping,
 };
 use actix_memberlist::{Cluster, MemberState, View};
 
@@ -166,11 +166,6 @@ pub(super) fn keep_one_cause(findings: &mut Vec<Located>) {
 /// Returns whether the finding is from [`describe_mismatch`]. No other `Join` finding involves members.
 fn is_mismatch(finding: &Finding) -> bool {
     finding.about == Kind::Join && !finding.involves.is_empty()
-}
-
-pub(super) fn empty_seeds(node: &Cluster) -> Option<Finding> {
-    let text = "MEMBERLIST_JOIN is set but empty, so the next deploy can lose the cluster's state";
-    lacks_seeds(node).then(|| finding(Kind::NoSeeds, text))
 }
 
 /// Returns the hints about seeds that keep failing. A dead member and a refused peer have findings instead.

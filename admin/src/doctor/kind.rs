@@ -17,7 +17,7 @@ pub(crate) enum Kind {
     Unreachable,
     /// The reporting node cannot join the cluster.
     Join,
-    /// `MEMBERLIST_JOIN` is set but empty.
+    /// `MEMBERLIST_JOIN` is set but empty. Only 0.1.7 starts like that.
     NoSeeds,
     /// A seed has not joined for a minute. This category is used only for hints.
     AbsentSeed,

@@ -178,7 +178,6 @@ fn membership_findings(admin: &AdminState, health: &JoinHealth) -> Vec<Finding> 
         }
     }
 
-    findings.extend(joining::empty_seeds(node));
     findings
 }
 

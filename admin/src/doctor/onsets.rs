@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use actix_memberlist::internal::Probe;
+use actix_memberlist::Readiness;
 use serde::{Deserialize, Serialize};
 
 use super::finding::{CauseKey, Finding};
@@ -56,8 +56,9 @@ impl Onsets {
     }
 
     /// Records the result of the readiness probe, and returns its age in seconds.
-    pub(crate) fn record_probe(&mut self, probe: &Probe, now: Instant) -> u64 {
-        let result = ProbeResult { is_ready: probe.is_ready(), is_drained: probe.is_drained };
+    pub(crate) fn record_probe(&mut self, readiness: &Readiness, now: Instant) -> u64 {
+        let result =
+            ProbeResult { is_ready: readiness.is_ready(), is_drained: *readiness == Readiness::Drained };
         observe(&mut self.probe, result, now)
     }
 

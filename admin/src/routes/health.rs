@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use actix_memberlist::internal::{Probe, ProbeResponse, liveness};
+use actix_memberlist::internal::{ProbeResponse, liveness};
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
 use serde_json::json;
@@ -24,20 +24,18 @@ pub(super) async fn readyz(
     access: Data<Access>,
     request: HttpRequest,
 ) -> HttpResponse {
-    let probe = Probe::requested(&admin.node, admin.awaits_startup);
+    let readiness = admin.node.readiness();
     let is_authorized = access.check(&request, &admin).is_ok();
 
     // The details name seeds and keys, so only authorized clients receive them.
     let body = if !is_authorized {
-        probe.public_response().body.to_owned()
-    } else if probe.is_drained {
-        "drained\n".to_owned()
-    } else if probe.is_ready() {
+        ProbeResponse::from(&readiness).body.to_owned()
+    } else if readiness.is_ready() {
         format!("{}\n", admin.node.join_state())
     } else {
-        format!("{}\n", probe.readiness)
+        format!("{readiness}\n")
     };
-    probe_response(probe.is_ready(), body)
+    probe_response(readiness.is_ready(), body)
 }
 
 fn probe_response(passes: bool, body: String) -> HttpResponse {
@@ -48,8 +46,7 @@ fn probe_response(passes: bool, body: String) -> HttpResponse {
 /// Returns the node's metrics in the Prometheus text format.
 pub(super) async fn metrics(admin: Data<AdminState>) -> HttpResponse {
     let reach = doctor::local::reach(&admin);
-    let probe = admin.probe();
-    let text = admin.exporter.render(&admin.node, &reach, &probe);
+    let text = admin.exporter.render(&admin.node, &reach);
     HttpResponse::Ok().content_type("text/plain; version=0.0.4").body(text)
 }
 
@@ -82,7 +79,7 @@ pub(super) async fn info(admin: Data<AdminState>) -> RouteResult {
     let object = json!({
         "addr": local.addr,
         "state": local.state,
-        "ready": admin.probe().readiness.is_ready(),
+        "ready": node.readiness().is_ready(),
         "join": node.join_state().to_string(),
         "probation": doctor::describe_own_probation(node),
         "members": view.alive_count(),

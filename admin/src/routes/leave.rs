@@ -75,6 +75,7 @@ async fn wait_for_leave(report: impl Future<Output = Option<LeaveReport>>) -> Re
 fn report_json(report: &LeaveReport) -> Value {
     json!({
         "announced": report.announced,
+        "failed_handoffs": report.failed_handoffs,
         "lost_states": report.lost_states,
         "lost_maps": report.lost_maps,
         "requests_abandoned": report.requests_abandoned,

@@ -82,83 +82,22 @@ fn firewalled_group_can_be_probed_before_it_would_give_up() {
 }
 
 #[test]
-fn replica_works_beside_a_silent_seed_until_its_first_probe_and_after_a_bootstrap() {
-    for uses_route in [true, false] {
-        Platform::run(0, async |platform| {
-            platform.list(1);
-            platform.network.unplug(addr(1));
-            let pod = platform.start_unprobed(0, &[]).await;
-            for path in ["/livez", "/metrics", "/v1/info", "/v1/doctor", "/v1/members"] {
-                assert_eq!(call(&pod.admin, Access::Anybody, TestRequest::with_uri(path)).await.0, 200);
-            }
-            sleep(secs(60)).await;
-            assert_eq!(pod.app().work(), [true; 3]);
-            assert!(pod.app().job_runs.get() > 0);
-            pod.app().carts.at("ann").ask(&AddItem, secs(1)).await.unwrap();
-
-            let is_ready = if uses_route { pod.is_ready().await } else { pod.node.readiness().is_ready() };
-            assert!(!is_ready);
-            sleep(secs(2)).await;
-            assert_idle(&pod).await;
-
-            let runs = pod.app().job_runs.get();
-            pod.node.bootstrap();
-            pod.ready_within(10).await;
-            sleep(secs(20)).await;
-            assert_eq!(pod.app().work(), [true; 3]);
-            assert!(pod.app().job_runs.get() > runs);
-        });
-    }
-}
-
-#[test]
-fn first_start_behind_a_cached_missing_name_runs_no_job_early() {
-    Platform::run(30, async |platform| {
-        let pods = [platform.start(0, &[]).await, platform.start(1, &[]).await];
-        sleep(secs(40)).await;
-        for pod in &pods {
-            assert_eq!((pod.app().job_runs.get(), pod.app().work()), (0, [false; 3]));
-            let diagnosis = pod.doctor().await;
-            assert!(
-                diagnosis.findings.is_empty() && diagnosis.hints[0].summary.contains(": starting ("),
-                "{diagnosis:#?}"
-            );
-        }
-    });
-}
-
-#[test]
-fn release_with_empty_seeds_waits_for_the_old_replicas_and_keeps_their_state() {
-    Platform::run(5, async |platform| {
-        let old = platform.start_all(0..2, &[]).await;
-        old[0].app().carts.at("ann").ask(&AddItem, secs(15)).await.unwrap();
-
-        for (host, empty) in [(2, ""), (3, " ")] {
-            let new = platform.start(host, &[("JOIN", empty)]).await;
-            new.ready_within(50).await;
-            assert_eq!(new.node.view().alive_count(), 3);
-            assert!(
-                matches!(&new.warnings()[..], [only] if only.text.starts_with("MEMBERLIST_JOIN is set but empty"))
-            );
-            platform.delete(&old[host - 2..][..1]).await;
-        }
-
-        sleep(secs(120)).await;
-        let new = &platform.pods()[3];
-        assert_eq!(new.app().carts.at("ann").ask(&AddItem, secs(15)).await.unwrap(), 2);
-        new.only_finding("no_seeds", &["web-2", "web-3"]).await;
-    });
-}
-
-#[test]
-fn lone_replica_with_empty_seeds_waits_for_two_discover_intervals_unless_it_is_bootstrapped() {
+fn replica_beside_a_silent_seed_works_only_after_a_bootstrap_even_if_it_is_never_probed() {
     Platform::run(0, async |platform| {
-        let pod = platform.start(0, &[("JOIN", "")]).await;
-        sleep(secs(59)).await;
-        assert_eq!((pod.node.join_state().is_ready(), pod.app().work()), (false, [false; 3]));
-        pod.ready_within(3).await;
-        pod.only_finding("no_seeds", &["web-0"]).await;
+        platform.list(1);
+        platform.network.unplug(addr(1));
+        let pod = platform.start_unprobed(0, &[]).await;
+        for path in ["/livez", "/metrics", "/v1/info", "/v1/doctor", "/v1/members"] {
+            assert_eq!(call(&pod.admin, Access::Anybody, TestRequest::with_uri(path)).await.0, 200);
+        }
+        sleep(secs(60)).await;
+        assert_idle(&pod).await;
+        assert_eq!(pod.app().job_runs.get(), 0);
 
-        platform.start(1, &[("JOIN", ""), ("BOOTSTRAP", "true")]).await.ready_within(2).await;
+        pod.node.bootstrap();
+        pod.ready_within(10).await;
+        sleep(secs(20)).await;
+        assert_eq!(pod.app().work(), [true; 3]);
+        assert!(pod.app().job_runs.get() > 0);
     });
 }

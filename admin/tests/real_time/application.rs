@@ -70,7 +70,7 @@ fn raft_shows_the_voters_and_replaces_one() {
             kept.push((node, voter));
         }
         for node in kept.iter().map(|(node, _)| node).chain([inside]) {
-            assert_eq!(node.ready(actix_memberlist::Until::Members(3), WAIT_LIMIT).await, Ok(true));
+            assert!(node.ready(actix_memberlist::Until::Members(3), WAIT_LIMIT).await.unwrap().is_met());
         }
         RaftLeaseStore::new(inside, ["old"]).read(&String::new(), WAIT_LIMIT).await.unwrap();
         kept

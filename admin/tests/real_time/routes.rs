@@ -473,7 +473,7 @@ fn routes_are_created_on_plain_tokio_and_answer_their_peers() {
         let (a, b) = (node("a").await, node("b").await);
         let (admin, _peer) = (Admin::new(&a).unwrap(), Admin::new(&b).unwrap());
         a.join(&[&b.view().local().addr.to_string()]).await.unwrap();
-        assert_eq!(b.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
+        assert!(b.ready(Until::Members(2), WAIT_LIMIT).await.unwrap().is_met());
         let app = served(&admin, Access::Anybody).await;
         let (status, times) = ask(&app, TestRequest::with_uri("/cluster/v1/members/a/rtt?from=b")).await;
         assert_eq!(status, 200, "{times}");

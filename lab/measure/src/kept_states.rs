@@ -109,7 +109,7 @@ impl Client {
     async fn add_host(&mut self) -> Result<(), Error> {
         let seed = self.node.view().local().addr.to_string();
         self.hosts.push(start_child(HOST_WORKLOAD, |command| _ = command.args(["--case", &seed])).await?);
-        self.node.ready(Until::Members(self.hosts.len() + 1), TIMEOUT).await?;
+        assert!(self.node.ready(Until::Members(self.hosts.len() + 1), TIMEOUT).await?.is_met());
         self.settle().await
     }
 

@@ -69,7 +69,9 @@ async fn converge(nodes: &[Cluster]) -> (bool, Value) {
     }
     for node in nodes {
         let node = node.clone();
-        tasks.push(actix::spawn(async move { node.ready(Until::Members(all), TIMEOUT).await == Ok(true) }));
+        tasks.push(actix::spawn(async move {
+            node.ready(Until::Members(all), TIMEOUT).await.is_ok_and(|reached| reached.is_met())
+        }));
     }
     let mut ok = true;
     for task in tasks {

@@ -183,7 +183,7 @@ pub(crate) async fn run(options: &Options, mode: Mode) -> Result<(bool, Value), 
     let to = Receiver::start(options, receiver).await?;
     let from = node("from", options, sender)?.start().await?;
     from.join(&[&to.addr().to_string()]).await?;
-    from.ready(Until::Members(2), TIMEOUT).await?;
+    assert!(from.ready(Until::Members(2), TIMEOUT).await?.is_met());
     let peer = from.peers().into_iter().next().ok_or("the receiver is not a member")?;
     // Establish the link before measuring.
     peer.ask(&Echo { bytes: Bytes::new() }, TIMEOUT).await?;

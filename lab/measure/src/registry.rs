@@ -81,7 +81,7 @@ async fn join(
     let node = options.access.apply_credentials(builder).start().await?;
     if let Some(seed) = seed {
         node.join(&[&seed.to_string()]).await?;
-        node.ready(Until::Members(i + 1), TIMEOUT).await?;
+        assert!(node.ready(Until::Members(i + 1), TIMEOUT).await?.is_met());
     }
     let services = Services::start(&node).await?;
     Ok((node, services))

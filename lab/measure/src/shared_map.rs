@@ -48,7 +48,7 @@ async fn start_cluster(options: &Options) -> Result<Vec<Cluster>, Error> {
         nodes.push(start_next(options, &nodes).await?);
     }
     for node in &nodes {
-        node.ready(Until::Members(options.nodes), TIMEOUT).await?;
+        assert!(node.ready(Until::Members(options.nodes), TIMEOUT).await?.is_met());
     }
     Ok(nodes)
 }

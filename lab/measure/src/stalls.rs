@@ -103,7 +103,7 @@ impl Bench {
             bench.add_node(options).await?;
         }
         for node in &bench.nodes {
-            node.ready(Until::Members(3), TIMEOUT).await?;
+            assert!(node.ready(Until::Members(3), TIMEOUT).await?.is_met());
         }
         Ok(bench)
     }

@@ -211,7 +211,7 @@ pub(super) struct EventLog {
 fn advertised_fields(
     member: &Member,
 ) -> (&Bytes, std::net::SocketAddr, impl PartialEq + '_, impl PartialEq + '_) {
-    (&member.meta, member.addr, &member.tags, &member.versions)
+    (&member.meta, member.addr, &member.tags, (member.versions, member.phase()))
 }
 
 /// Returns whether the name belongs to the foreign cluster.

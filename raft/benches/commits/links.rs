@@ -33,7 +33,7 @@ impl Group {
     pub(crate) async fn start(directory: &Directory) -> Result<Self, Error> {
         let (processes, node) = (Process::start_all("--links-voter", directory)?, node("client").await?);
         node.join(&processes.iter().map(|process| &*process.greeting).collect::<Vec<_>>()).await?;
-        node.ready(Until::Members(4), TIMEOUT).await?;
+        assert!(node.ready(Until::Members(4), TIMEOUT).await?.is_met());
         let register = RaftLeaseStore::new(&node, VOTERS);
         register.read(&String::new(), TIMEOUT).await?;
         Ok(Self { processes, node, register })

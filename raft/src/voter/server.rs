@@ -84,7 +84,7 @@ impl Server {
         let descriptions = Part::ALL.map(|part| settings.types.schemas.description(part)).into();
         let server = Self { current, descriptions };
         let server = supervisor.supervise("voter", MAILBOX, move || server.clone());
-        node.before_leave(server.clone().recipient());
+        LibraryHandlers(node).before_leave(server.clone().recipient());
 
         let library = LibraryHandlers(node);
         let number = settings.group.number;

@@ -78,7 +78,7 @@ fn add_placement(catalog: &mut Catalog) {
         .stored()
         .constant("format in the lease store", FORMAT)
         .constant("slot of user-42", slot_of("user-42"))
-        .constant("weight of node-a for slot 7", weight(hash("node-a"), 7))
+        .constant("weight of node-a for slot 7", weight(hash("node-a"), 7_u16))
         .value::<Placement>("value");
 
     let name = "cart".into();

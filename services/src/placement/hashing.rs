@@ -1,27 +1,16 @@
 //! Maps keys to slots, and slots to hosts by rendezvous hashing.
-//!
-//! In rendezvous hashing, each pair of a slot and a host has a pseudo-random [`weight`], and the host with the highest
-//! weight owns the slot.
 
-use std::hash::Hasher;
 use std::sync::Arc;
 
 use actix_memberlist::NodeId;
+pub(crate) use actix_memberlist::internal::rendezvous::{hash, weight};
 use serde::{Deserialize, Serialize};
-use siphasher::sip::SipHasher13;
 
 /// The number of slots into which each group of keyed actors is divided.
 pub(crate) const SLOTS: u16 = 1024;
 
 /// The index of a slot.
 pub(crate) type Slot = u16;
-
-/// Returns a hash of `text` that is identical on all nodes and in all versions of this library.
-pub(crate) fn hash(text: &str) -> u64 {
-    let mut hasher = SipHasher13::new();
-    hasher.write(text.as_bytes());
-    hasher.finish()
-}
 
 pub(crate) fn slot_of(key: &str) -> Slot {
     (hash(key) % u64::from(SLOTS)) as Slot
@@ -55,15 +44,6 @@ impl HostId {
 
 pub(crate) fn name_hash(host: &HostId) -> u64 {
     hash(&host.name)
-}
-
-/// Returns how strongly a slot prefers the host with the given [`name_hash`]. This is the SplitMix64 finalizer.
-pub(crate) fn weight(name_hash: u64, slot: Slot) -> u64 {
-    let increment = u64::from(slot).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    let mixed = name_hash.wrapping_add(increment);
-    let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    mixed ^ (mixed >> 31)
 }
 
 /// Assigns slots to hosts by rendezvous hashing. Only the node names are hashed, so a restarted node gets the

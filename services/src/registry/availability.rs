@@ -11,7 +11,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use actix_memberlist::internal::{SortedMap, is_stopping, phase_changed};
+use actix_memberlist::internal::{SortedMap, is_stopping, stage_changed};
 use actix_memberlist::{Cluster, NodeId};
 
 use super::entry::{Ended, Entry, INELIGIBLE, Record, Role};
@@ -64,7 +64,7 @@ fn marks(state: &State) -> impl Iterator<Item = &Arc<Entry>> {
 /// Publishes the mark as soon as the node's phase changes.
 pub(super) async fn watch(registry: Arc<Registry>) {
     loop {
-        let Some(changed) = registry.node.upgrade().map(|node| phase_changed(&node)) else { return };
+        let Some(changed) = registry.node.upgrade().map(|node| stage_changed(&node)) else { return };
         update_mark(&registry);
         changed.await;
     }

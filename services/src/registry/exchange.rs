@@ -179,7 +179,7 @@ fn subscribe(node: &Cluster, exchange: &Addr<Exchange>) -> Result<(), Stopped> {
     library.serve::<OpenFor>(exchange.clone().recipient())?.detach();
 
     node.subscribe(exchange.clone().recipient(), Replay::Snapshot)?.detach();
-    node.before_leave(exchange.clone().recipient());
+    library.before_leave(exchange.clone().recipient());
     node.subscribe_pings(exchange.clone().recipient())?.detach();
 
     // An empty broadcast announces this node to its peers. It also reveals the HashiCorp wire protocol, which has
@@ -187,7 +187,7 @@ fn subscribe(node: &Cluster, exchange: &Addr<Exchange>) -> Result<(), Stopped> {
     let announcement = Changes { first: 1, changes: Vec::new() };
     let is_untyped = matches!(broadcast_now(node, &announcement), Err(SendError::Untyped(_)));
     if !is_untyped {
-        node.share(exchange.clone())?.detach();
+        library.share(exchange.clone())?.detach();
     }
     Ok(())
 }

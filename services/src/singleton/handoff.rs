@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use actix_memberlist::internal::{ClosingHandler, join_decision, spawn};
+use actix_memberlist::internal::{ClosingHandler, may_take_work, spawn};
 use actix_memberlist::{Cluster, Stopped};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -110,7 +110,7 @@ impl Handoff {
         // Any peer may be a successor, because an ineligible standby has no registry entry. Without peers, the name
         // stays for the work that the leaving node still has to finish.
         let leaves_peers = self.is_leaving() && has_peers(&node);
-        let is_refused = !join_decision(&node).allows_work();
+        let is_refused = !may_take_work(&node);
         standing == Standing::Outranked || leaves_peers || is_refused
     }
 

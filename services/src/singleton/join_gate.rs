@@ -3,23 +3,22 @@
 
 use actix_memberlist::Cluster;
 use actix_memberlist::discover::JoinState;
-use actix_memberlist::internal::{Decision, LogCause, is_barred_from_work, join_decision};
+use actix_memberlist::internal::{Decision, LogCause, join_decision, may_take_work};
 
 /// Decides whether the node may take work, and logs the reason while the node has not joined.
 #[derive(Default)]
 pub(crate) struct JoinGate {
-    /// The decision that was logged last. It is cleared when the node is ready.
+    /// The decision that was logged last. It is cleared when the node may take work.
     logged: Option<Decision>,
 }
 
 impl JoinGate {
-    /// Returns whether the node may take the work called `name` now. While the node is not ready, the reason is
-    /// logged whenever it changes.
+    /// Returns whether the node may take the work called `name` now. If not, logs each new reason.
     pub(crate) fn is_open(&mut self, node: &Cluster, name: &str) -> bool {
         // In this order, a join between the two reads cannot look like a node that has left.
         let decision = join_decision(node);
         let state = node.join_state();
-        if state.is_ready() && !is_barred_from_work(node) {
+        if may_take_work(node) && !matches!(state, JoinState::Unreachable { .. } | JoinState::Left) {
             self.logged = None;
             return true;
         }
@@ -29,7 +28,7 @@ impl JoinGate {
             let view = node.view();
             log_decision(decision, view.local().name(), name, &state);
         }
-        decision.allows_work() && !matches!(state, JoinState::Unreachable { .. } | JoinState::Left)
+        false
     }
 }
 
@@ -43,13 +42,6 @@ fn log_decision(decision: Decision, node: &str, name: &str, state: &JoinState) {
             tracing::warn!(
                 name: LogCause::Joining.event_name(), %node, name, error = %state,
                 "taking no work because a seed refuses this node or its peers"
-            );
-        }
-        (Decision::GaveUp, _) => {
-            tracing::warn!(
-                %node,
-                name,
-                "taking work although no seed is reachable, or too few are; another node may do the same work"
             );
         }
     }

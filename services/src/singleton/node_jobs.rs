@@ -9,7 +9,7 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use actix::{Arbiter, ArbiterHandle};
-use actix_memberlist::internal::{SortedSet, join_decision, lock, now, start_system, stopped};
+use actix_memberlist::internal::{SortedSet, lock, may_take_work, now, start_system, stopped};
 use actix_memberlist::{BeforeLeave, Cluster, NodeId};
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
@@ -91,11 +91,10 @@ impl NodeSingletons {
         }
     }
 
-    /// Stops the running singletons if the node may no longer work. A singleton may start while no seed is
-    /// reachable, so it can already be running when a refusal or the first readiness probe arrives.
+    /// Stops the running singletons if the node may no longer work. That happens if a `join` is refused.
     fn stop_if_refused(&self, node: &Cluster) {
         let has_singletons = !self.refusal.is_closed();
-        if has_singletons && !join_decision(node).allows_work() {
+        if has_singletons && !may_take_work(node) {
             self.refusal.send_replace(());
         }
     }

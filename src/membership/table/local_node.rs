@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 
 use super::Members;
 use super::change::{Change, Decision, RateLimited, RuleResult, UpdateDropReason};
-use crate::membership::{Accusation, Evidence, Member, MemberState, Name, NodeId, Tags, canonical};
+use crate::membership::{Accusation, Evidence, Member, MemberState, Name, NodeId, Phase, Tags, canonical};
 use crate::wire::message::{Alive, Dead, Message};
 
 impl Members {
@@ -167,6 +167,23 @@ impl Members {
         Ok(self.announce_update(local))
     }
 
+    /// Returns a decision that changes the local node's phase.
+    ///
+    /// # Errors
+    /// - [`UpdateDropReason::Leaving`] if the node has left.
+    /// - [`UpdateDropReason::Stale`] if the node has this phase already, or its wire protocol has no phases.
+    pub fn enter_phase(&self, phase: Phase, rng: &mut impl Rng) -> RuleResult {
+        if self.leaving {
+            return Err(UpdateDropReason::Leaving);
+        }
+        if self.local.phase() == phase || !self.config.wire.has_tags() {
+            return Err(UpdateDropReason::Stale);
+        }
+
+        let local = self.local_record_after(self.local.incarnation, rng);
+        Ok(self.announce_update(local.with_phase(phase)))
+    }
+
     /// Returns a decision that changes the local node's IP address and keeps its port.
     ///
     /// # Errors
@@ -211,7 +228,8 @@ impl Members {
         })
     }
 
-    /// Returns a decision that makes the local node rejoin after leaving, with the same tags and metadata.
+    /// Returns a decision that makes the local node rejoin after leaving, with the same tags and metadata. The node is
+    /// then serving.
     ///
     /// The node becomes a new instance, so that messages about the old instance do not affect it. Its
     /// incarnation also increases, so that it replaces the old instance on peers that missed the leave
@@ -224,7 +242,7 @@ impl Members {
             return Err(UpdateDropReason::Stale);
         }
 
-        let mut local = self.local_record_after(self.local.incarnation, rng);
+        let mut local = self.local_record_after(self.local.incarnation, rng).with_phase(Phase::Serving);
         local.id = self.config.wire.identify(local.id.shared_name().clone(), rng);
         local.state = MemberState::Alive;
         local.since = now;

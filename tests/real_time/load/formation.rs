@@ -24,7 +24,7 @@ async fn cluster(config: &Config, n: usize) -> (Vec<Cluster>, Duration) {
         joined.expect("a node joins");
     }
     for node in &nodes {
-        assert_eq!(node.ready(Until::Members(n), WAIT_LIMIT).await, Ok(true));
+        assert!(node.ready(Until::Members(n), WAIT_LIMIT).await.unwrap().is_met());
     }
     (nodes, start.elapsed())
 }

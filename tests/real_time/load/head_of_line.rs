@@ -326,7 +326,7 @@ async fn loopback(n: usize) -> Vec<Cluster> {
         nodes.push(node);
     }
     for node in &nodes {
-        assert_eq!(node.ready(Until::Members(n), secs(60)).await, Ok(true));
+        assert!(node.ready(Until::Members(n), secs(60)).await.unwrap().is_met());
     }
     nodes
 }

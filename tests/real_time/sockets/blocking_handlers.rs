@@ -67,7 +67,7 @@ fn blocked_handler_delays_nothing_else() {
         let mut accused = [events(&here, Replay::None), events(&there, Replay::None)];
         let mut updates = events(&here, Replay::None);
         there.join(&[&here.view().local().addr.to_string()]).await.expect("the join should succeed");
-        assert_eq!(here.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
+        assert!(here.ready(Until::Members(2), WAIT_LIMIT).await.unwrap().is_met());
 
         let (report, mut reports) = mpsc::unbounded_channel();
         let (subscriber, _keeps_subscriber_blocked) = Blocker::on_its_own_thread(&report);

@@ -34,7 +34,7 @@ fn a_name_that_resolves_only_later_is_joined_once_it_does() {
         wait_until("it asks again", || asked() >= 4).await;
         assert_eq!(b.view().alive_count(), 1);
         dns.host("late.example.", &[V4]);
-        assert_eq!(b.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
+        assert!(b.ready(Until::Members(2), WAIT_LIMIT).await.unwrap().is_met());
         assert_eq!(b.metrics().discoveries_failed, 0);
     });
 }

@@ -120,7 +120,7 @@ fn states_move_between_hosts_under_load() {
         let (old, shared) = (started(local("old")).await, shared());
         let old_host = host(&old, 2, &shared).await;
         let new = started(local("new").seeds(old.view().local().addr.to_string())).await;
-        assert_eq!(new.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
+        assert!(new.ready(Until::Members(2), WAIT_LIMIT).await.unwrap().is_met());
 
         let has_moved = std::cell::Cell::new(false);
         let load = join_all((0..50).map(async |key| {

@@ -66,7 +66,7 @@ fn a_node_outlives_the_system_in_which_it_was_started_and_can_still_leave() {
     actix::System::new().block_on(async {
         assert!(b.leave(WAIT_LIMIT).await.expect("the node should be running").announced);
         let has_left = |view: &View| view.get("b").is_some_and(|b| b.state == MemberState::Left);
-        assert_eq!(a.ready(has_left, WAIT_LIMIT).await, Ok(true));
+        assert!(a.ready(has_left, WAIT_LIMIT).await.unwrap().is_met());
         b.shutdown().await;
         a.shutdown().await;
     });
@@ -90,7 +90,7 @@ fn port_0_is_one_port_for_datagrams_and_streams_over_ipv4_and_ipv6() {
             assert_eq!(at.ip(), ip);
             assert!(std::net::UdpSocket::bind(at).is_err() && std::net::TcpListener::bind(at).is_err());
             b.join(&[&at.to_string()]).await.expect("the join should succeed");
-            assert_eq!(a.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
+            assert!(a.ready(Until::Members(2), WAIT_LIMIT).await.unwrap().is_met());
             b.shutdown().await;
             a.shutdown().await;
             assert!(std::net::UdpSocket::bind(at).is_ok(), "the port should be released");
@@ -162,7 +162,7 @@ fn node_starts_and_leaves_without_any_actix_system() {
     runtime.expect("a runtime").block_on(async {
         let (a, b) = (local("a").start().await.expect("a node"), local("b").start().await.expect("a node"));
         b.join(&[&a.view().local().addr.to_string()]).await.expect("the join succeeds");
-        assert_eq!(a.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
+        assert!(a.ready(Until::Members(2), WAIT_LIMIT).await.unwrap().is_met());
         assert!(b.leave(WAIT_LIMIT).await.expect("the node is running").announced);
         b.shutdown().await;
         assert!(a.is_running() && !b.is_running());

@@ -89,7 +89,7 @@ impl Pair {
         let receiver = receiver.serve::<Probe>(actor.clone().recipient()).serve::<Number>(actor.recipient());
         let receiver = started(receiver).await;
         let sender = started(sender.seeds(receiver.view().local().addr.to_string())).await;
-        assert_eq!(sender.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
+        assert!(sender.ready(Until::Members(2), WAIT_LIMIT).await.unwrap().is_met());
         let peer = sender.peers().remove(0);
         Self { sender, receiver, peer }
     }

@@ -195,7 +195,7 @@ fn cluster_handle_works_on_a_thread_without_a_runtime() {
             let mut told = events(&there, Replay::Snapshot);
             let joined = block_on(here.join(&[&there.view().local().addr.to_string()])).expect("the join should succeed");
             assert_eq!(joined.reached, [there.view().local().id.clone()]);
-            assert_eq!(block_on(there.ready(Until::Members(2), WAIT_LIMIT)), Ok(true));
+            assert!(block_on(there.ready(Until::Members(2), WAIT_LIMIT)).unwrap().is_met());
             block_on(here.set_meta("from a thread".into())).expect("the node should be running");
             let updated = |e: &MemberEvent| matches!(e, MemberEvent::Updated { member, .. } if member.meta == "from a thread");
             block_on(until(&mut told, updated));
@@ -229,8 +229,8 @@ async fn all_calls(other: Cluster) {
     let node = started(local("caller").key(key).share_value(&highest)).await;
     let seed = other.view().local().addr;
     node.join(&[&seed.to_string()]).await.expect("the join should succeed");
-    assert_eq!(node.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
-    assert_eq!(node.ready(Until::Settled { quiet: ms(1) }, WAIT_LIMIT).await, Ok(true));
+    assert!(node.ready(Until::Members(2), WAIT_LIMIT).await.unwrap().is_met());
+    assert!(node.ready(Until::Settled { quiet: ms(1) }, WAIT_LIMIT).await.unwrap().is_met());
     let mut events = node.events(Replay::Snapshot);
     assert!(events.next().await.is_some());
     node.set_meta("meta".into()).await.expect("the node should be running");
@@ -350,7 +350,7 @@ fn request_times_out_while_the_thread_of_the_node_is_blocked() {
         let (a, b) = (started(local("a")).await, started(local("b")).await);
         a.serve::<Halt>(TestHandler.start().recipient()).expect("the node should be running").detach();
         b.join(&[&a.view().local().addr.to_string()]).await.expect("the join should succeed");
-        assert_eq!(a.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
+        assert!(a.ready(Until::Members(2), WAIT_LIMIT).await.unwrap().is_met());
         let (resume, halted) = mpsc::channel();
         *RELEASE.lock().expect("no panic") = Some(halted);
         let told = b.peers()[0].send(&Halt).expect("the queue should have capacity");

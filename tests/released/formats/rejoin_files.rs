@@ -61,16 +61,17 @@ async fn rejoin(file: &[u8]) -> (String, Vec<String>) {
     let address = SocketAddr::new(snapshot.peers[0].addr.ip(), 7000);
     let node =
         world.renamed(0, "a").bind_addr(address).label("shop").memory_store(&store).start().await.unwrap();
-    assert_eq!(node.ready(Until::Members(3), TIMEOUT).await, Ok(true));
+    assert!(node.ready(Until::Members(3), TIMEOUT).await.unwrap().is_met());
     assert!(node.view().local().incarnation > snapshot.incarnation);
     node.labels()
 }
 
-/// Replaces the addresses, times, instance IDs and checksums, which differ between recordings.
+/// Replaces the addresses, times, instance IDs, incarnations and checksums, which differ between recordings.
 fn mask(text: &str) -> Vec<String> {
     let is_variable =
         |word: &str| word.len() >= 8 && word.chars().all(|c| c.is_ascii_hexdigit() || ".:".contains(c));
     let mask_line = |line: &str| {
+        let line = if line.starts_with("incarnation ") { "incarnation *" } else { line };
         let words: Vec<_> = line.split(' ').map(|word| if is_variable(word) { "*" } else { word }).collect();
         words.join(" ")
     };

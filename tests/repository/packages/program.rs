@@ -97,8 +97,8 @@ async fn main() -> Outcome {
     let node = |name| Cluster::builder(name).config(Config::local()).bind_addr("127.0.0.1:0");
     let a = node("a").start().await?;
     let b = node("b").seeds(a.view().local().addr).start().await?;
-    a.ready(Until::Members(2), LIMIT).await?;
-    b.ready(Until::Members(2), LIMIT).await?;
+    assert!(a.ready(Until::Members(2), LIMIT).await?.is_met());
+    assert!(b.ready(Until::Members(2), LIMIT).await?.is_met());
     let (services_a, services_b) = (Services::start(&a).await?, Services::start(&b).await?);
 
     shared_map_and_function(&a, &b).await?;

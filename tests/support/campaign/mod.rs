@@ -4,7 +4,7 @@
 //!
 //! - A `for` loop, or [`cluster_test`](crate::cluster_test), stops at the first seed that fails.
 //! - [`Seeds::run`] uses all cores, and reports every seed that fails.
-//! - [`Seeds::run_scripts`] also shrinks a failure to the steps that cause it.
+//! - [`Seeds::run_scripts`] also shrinks a failure to the steps that cause it. A [`Campaign`] uses it.
 
 use rand::seq::IndexedRandom;
 use tokio::task::JoinHandle;
@@ -12,17 +12,21 @@ use tokio::task::JoinHandle;
 mod buffers;
 mod contents;
 mod findings;
+mod ledger;
 mod report;
 mod runner;
 mod script;
+mod skeleton;
 mod story;
 mod variables;
 
 pub use buffers::{BufferSize, Connections};
 pub use contents::Part;
 pub use findings::{Findings, Totals};
+pub use ledger::{Ledger, Outcome};
 pub use runner::{Seeds, run_cluster_test, seeds};
 pub use script::Script;
+pub use skeleton::{Arena, Campaign};
 pub use story::narrate;
 pub use variables::by_tier;
 

@@ -342,7 +342,7 @@ fn node_that_rejects_all_members_stays_isolated() {
         let asked = guarded(&mut world, 4, 3, Behaviour::Refusing, Behaviour::Prompt).await;
         world.join([1, 2]).await;
         for node in &world.nodes[..3] {
-            assert_eq!(node.ready(Until::Members(3), TIMEOUT).await, Ok(true));
+            assert!(node.ready(Until::Members(3), TIMEOUT).await.unwrap().is_met());
         }
         // The gate rejects every node, including the seed.
         assert_eq!(world.nodes[3].join(&["10.0.0.1:7946"]).await.map(|_| ()), Err(vetoed()));
@@ -417,7 +417,7 @@ fn slow_admission_does_not_delay_other_updates() {
         let mut world = World::new(10, config);
         let asked = guarded(&mut world, 3, 0, Behaviour::Late, Behaviour::Prompt).await;
         world.join([1, 2]).await;
-        assert_eq!(world.nodes[0].ready(Until::Members(3), TIMEOUT).await, Ok(true));
+        assert!(world.nodes[0].ready(Until::Members(3), TIMEOUT).await.unwrap().is_met());
 
         // Twenty nodes join through node 1, and then wait at the gate of node 0.
         let before = asked.borrow().len();

@@ -207,7 +207,7 @@ fn leave_hands_off_unreplicated_writes_or_logs_the_loss() {
         assert_eq!((maps[1].len(), log.with("no member confirmed the handoff").len()), (1, 0));
 
         let other = world.builder(3).seeds(seed(1)).start().await.unwrap();
-        other.ready(Until::Members(2), secs(10)).await.unwrap();
+        assert!(other.ready(Until::Members(2), secs(10)).await.unwrap().is_met());
         world.nodes[1].leave(secs(5)).await.unwrap();
         assert_eq!(
             log.with("no member confirmed the handoff").len(),

@@ -107,7 +107,7 @@ fn shared_value_registered_late_is_fetched_immediately() {
         let mut world = cluster(9, &notes[..2]).await;
         notes[0].merge(Notes::one("a", 1, "text")).expect("merge failed");
         world.nodes.push(world.builder(2).seeds(seed(0)).start().await.expect("the node failed to start"));
-        assert_eq!(world.nodes[2].ready(Until::Members(3), TIMEOUT).await, Ok(true));
+        assert!(world.nodes[2].ready(Until::Members(3), TIMEOUT).await.unwrap().is_met());
         sleep(secs(5)).await;
         let start = Instant::now();
         world.nodes[2].share_value(&notes[2]).expect("the node has stopped");
@@ -208,7 +208,7 @@ fn shared_value_size_limit_applies_to_remote_changes() {
         let notes = Shared::<Notes>::default();
         world.nodes.push(sharing(&world, 0, &notes).start().await.expect("the node failed to start"));
         world.nodes.push(world.builder(1).seeds(seed(0)).start().await.expect("the node failed to start"));
-        assert_eq!(world.nodes[1].ready(Until::Members(2), TIMEOUT).await, Ok(true));
+        assert!(world.nodes[1].ready(Until::Members(2), TIMEOUT).await.unwrap().is_met());
         for i in 0..100 {
             let peer = &world.nodes[1].peers()[0];
             let sent =

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
-use actix_memberlist::internal::readiness;
 use actix_memberlist::testing::{FailedDeploy, TestCluster};
 use actix_memberlist::{Cluster, GracefulShutdown, ReadinessCheck};
 use actix_memberlist_services::{Keyed, MemoryLeaseStore, Services};
@@ -131,7 +130,7 @@ fn pending_check_is_polled_without_a_probe() {
 }
 
 #[test]
-fn program_that_waits_for_its_keys_or_its_readiness_before_it_serves_starts() {
+fn program_that_waits_for_the_check_of_its_keys_before_it_serves_starts_without_keys() {
     in_both_modes(async |cluster, lease_store| {
         start_and_count(&cluster, 1, &lease_store).await;
         let app = app(&lease_store);
@@ -142,12 +141,7 @@ fn program_that_waits_for_its_keys_or_its_readiness_before_it_serves_starts() {
             while !check.passes() {
                 sleep(ms(100)).await;
             }
-            node.add_readiness_check(&workers);
-            assert_eq!(readiness(&node, true).to_string(), "waiting for the end of the startup");
-            while !node.readiness().is_ready() {
-                sleep(ms(100)).await;
-            }
-            assert!(workers.stats().unwrap().open_slots > 200);
+            assert_eq!(workers.stats().unwrap().open_slots, 0);
         };
         cluster.start(1, release).await;
     });

@@ -2,14 +2,13 @@
 
 use std::rc::Rc;
 
-use actix_memberlist::testing::memory::Link;
 use actix_memberlist::testing::{Deploy, TestCluster};
 use actix_memberlist::{Cluster, Config};
 use actix_memberlist_services::Services;
 use memberlist_tests::campaign::spawn;
 use memberlist_tests::log::Log;
-use memberlist_tests::{World, addr, cluster_test, paused, secs, seed};
-use tokio::time::{Instant, sleep, sleep_until};
+use memberlist_tests::{World, cluster_test, paused, secs, seed};
+use tokio::time::sleep;
 
 use super::shop::{Release, Shop};
 use super::worker::with_log;
@@ -84,44 +83,20 @@ fn job_waits_while_its_node_is_refused() {
 }
 
 #[test]
-fn job_starts_with_a_warning_if_the_seeds_stay_unreachable_and_stops_when_they_refuse() {
-    Log::of(async |log| {
-        let (world, shop) = (World::cluster(1, Config::lan(), 1).await, Shop::new(false));
-        world.network.set_outward(addr(1), Some(Link { refuse: true, ..Link::default() }));
-        let began = Instant::now();
-        let _twin = shop.app(Release::Plain)(twin(&world).await).await;
-        let running = || shop.ledger.borrow().running_jobs;
-        sleep_until(began + secs(14)).await;
-        assert_eq!(running(), 0);
-        sleep(secs(2)).await;
-        assert_eq!((running(), lines_about_the_job(&log, "although no seed is reachable")), (1, 1));
-
-        world.network.set_outward(addr(1), None);
-        sleep(secs(20)).await;
-        assert_eq!(running(), 0);
-    });
-}
-
-#[test]
-fn task_and_actor_both_start_after_15_seconds_without_seeds_and_stop_when_the_seeds_refuse() {
+fn task_and_actor_of_a_node_without_seeds_stop_when_a_join_is_refused() {
     paused(async {
         let world = World::cluster(1, Config::lan(), 1).await;
-        world.network.set_outward(addr(1), Some(Link { refuse: true, ..Link::default() }));
-        let began = Instant::now();
-        let node = twin(&world).await;
-        let services = Services::start(&node).await.unwrap();
+        let twin = world.renamed(1, "n000").start().await.unwrap();
+        let services = Services::start(&twin).await.unwrap();
 
         let singletons = Rc::<Singletons>::default();
         let candidates = singletons.clone();
         spawn(async move { candidates.compete(&services, |_| {}).await });
         let held = || Form::ALL.map(|form| singletons.holds(form));
-
-        sleep_until(began + secs(14)).await;
-        assert_eq!(held(), [false; 2]);
-        sleep(secs(2)).await;
+        sleep(secs(10)).await;
         assert_eq!(held(), [true; 2]);
 
-        world.network.set_outward(addr(1), None);
+        twin.join(&[&seed(0)]).await.unwrap_err();
         sleep(secs(20)).await;
         assert_eq!(held(), [false; 2]);
     });

@@ -19,7 +19,7 @@ async fn nodes_with_a_missed_join() -> World {
     world.network.set_link(addr(0), addr(1), without_datagrams.clone());
     world.network.set_link(addr(2), addr(1), Link { refuse: true, ..without_datagrams.clone() });
     world.nodes.push(started(world.builder(2).seeds(seed(0))).await);
-    assert_eq!(world.nodes[2].ready(Until::Members(3), secs(1)).await, Ok(true));
+    assert!(world.nodes[2].ready(Until::Members(3), secs(1)).await.unwrap().is_met());
     open_and_close_another_map(&world.nodes[2]).await;
     world.network.set_link(addr(2), addr(1), without_datagrams);
     world

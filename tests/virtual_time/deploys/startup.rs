@@ -4,16 +4,12 @@ use std::cell::Cell;
 use std::error::Error;
 use std::future::pending;
 use std::panic::AssertUnwindSafe;
-use std::rc::Rc;
 
-use actix::{Actor, Context, Handler, Message};
-use actix_memberlist::internal::{Eligibility, Probe, eligibility, request_shutdown};
+use actix_memberlist::internal::{Eligibility, ProbeResponse, eligibility, request_shutdown};
 use actix_memberlist::testing::TestCluster;
-use actix_memberlist::{Cluster, Config, GracefulShutdown, MemberState, PeerMessage, ShutdownError};
-use actix_memberlist_services::{Run, Schedule, Services};
+use actix_memberlist::{Cluster, GracefulShutdown, MemberState, ShutdownError};
 use futures_util::FutureExt;
-use memberlist_tests::{World, addr, cluster_test, ms, paused, secs, seed};
-use serde::{Deserialize, Serialize};
+use memberlist_tests::{cluster_test, ms, secs};
 use tokio::time::{Instant, sleep, timeout};
 
 /// Starts two replicas, and returns the shutdown of the first.
@@ -103,7 +99,7 @@ async fn neither_a_finished_startup_nor_a_probe_makes_a_replica_eligible(cluster
     let app = async |node: Cluster| {
         let shutdown = GracefulShutdown::manual(&node);
         shutdown.startup(sleep(secs(60)).map(Ok::<_, ShutdownError>)).await.unwrap();
-        (Probe::of(&node, true).public_response().body, eligibility(&node) == Eligibility::Starting)
+        (ProbeResponse::from(&node.readiness()).body, eligibility(&node) == Eligibility::Starting)
     };
     cluster.start(1, app).await;
 
@@ -138,62 +134,4 @@ fn shutdown_gives_a_command_at_most_a_second_to_pass_the_report_on() {
             assert_eq!(ended - reported, granted);
         });
     }
-}
-
-/// Starts a node whose only other seed is silent, and its graceful shutdown.
-async fn firewalled_node(world: &World) -> (Services, GracefulShutdown) {
-    world.network.unplug(addr(1));
-    let node = world.builder(0).seeds([seed(0), seed(1)].join(",")).start().await.unwrap();
-    let shutdown = GracefulShutdown::manual(&node);
-    (Services::start(&node).await.unwrap(), shutdown)
-}
-
-#[test]
-fn firewalled_replica_runs_no_job_until_it_could_have_been_probed() {
-    paused(async {
-        let world = World::new(1, Config::lan());
-        let (services, shutdown) = firewalled_node(&world).await;
-        let runs = Rc::new(Cell::new(0));
-        let counted_runs = runs.clone();
-        let startup = async {
-            let job = services.schedule("report", Schedule::every(secs(1)));
-            let job = job.start(async move |_: Run| counted_runs.set(counted_runs.get() + 1)).await.unwrap();
-            sleep(secs(30)).await;
-            Ok::<_, ShutdownError>(job)
-        };
-        let _job = shutdown.startup(startup).await.unwrap();
-
-        sleep(ms(14_900)).await;
-        assert_eq!(runs.get(), 0);
-        sleep(secs(20)).await;
-        assert!(runs.get() > 0);
-    });
-}
-
-#[test]
-fn startup_that_waits_for_a_singleton_beside_a_silent_seed_ends_after_its_limit() {
-    paused(async {
-        let world = World::new(1, Config::lan());
-        let (services, shutdown) = firewalled_node(&world).await;
-        let began = Instant::now();
-        let startup =
-            async { Ok::<_, ShutdownError>(services.stand_by("leader", Leader.start().recipient()).await) };
-
-        let _claim = shutdown.startup(startup).await.unwrap().unwrap();
-        assert!((135..140).contains(&began.elapsed().as_secs()), "{:?}", began.elapsed());
-    });
-}
-
-#[derive(Message, PeerMessage, Serialize, Deserialize)]
-#[rtype(result = "()")]
-struct Leader;
-
-impl Actor for Leader {
-    type Context = Context<Self>;
-}
-
-impl Handler<Self> for Leader {
-    type Result = ();
-
-    fn handle(&mut self, _: Self, _: &mut Context<Self>) {}
 }

@@ -148,7 +148,7 @@ fn force_leave_stops_reconnects_to_a_member_from_the_rejoin_file() {
         };
         let store = rejoin_file_only(&store);
         world.nodes[0] = started(world.builder(0).memory_store(&store)).await;
-        assert_eq!(world.nodes[0].ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
+        assert!(world.nodes[0].ready(Until::Members(2), WAIT_LIMIT).await.unwrap().is_met());
         assert!(world.nodes[0].view().get("n002").is_none(), "the node should not know the member");
 
         // The peer knows the member, and learns that it has left.
@@ -339,7 +339,7 @@ fn unreadable_rejoin_file_logs_a_warning_and_the_node_starts() {
         assert!(rejoin_failures(&node) >= 1);
         store.fail(None);
         sleep(secs(20)).await;
-        assert_eq!(saved_snapshot(&store).incarnation, 1);
+        assert_eq!(saved_snapshot(&store).incarnation, node.view().local().incarnation);
     });
 }
 
@@ -494,7 +494,7 @@ mod real_time {
             let config = Config { rejoin_interval: ms(100), ..patient() };
             let node = local("n000").config(config).rejoin_file(dir.file(FILE)).seeds([seed]).rng_seed(7);
             let node = started(node).await;
-            assert_eq!(node.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
+            assert!(node.ready(Until::Members(2), WAIT_LIMIT).await.unwrap().is_met());
             node.set_meta("new".into()).await.expect("the node should be running");
             let before = node.view().local().clone();
             // A slow write may outlast the node's shutdown timeout.
@@ -519,7 +519,7 @@ mod real_time {
             let after = node.view().local().clone();
             assert!(after.incarnation > before.incarnation);
             assert_ne!(after.id, before.id);
-            assert_eq!(node.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
+            assert!(node.ready(Until::Members(2), WAIT_LIMIT).await.unwrap().is_met());
             wait_until("the other one sees it", || {
                 other.view().get("n000").is_some_and(|m| m.id == after.id && m.state == MemberState::Alive)
             })
@@ -540,7 +540,7 @@ mod real_time {
                 let store = BlockingStore { blocks_load, load_started, released, saved: saved.clone() };
                 let node = started(local("n000").store(store)).await;
                 let other = started(local("n001").seeds([node.view().local().addr.to_string()])).await;
-                assert_eq!(other.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
+                assert!(other.ready(Until::Members(2), WAIT_LIMIT).await.unwrap().is_met());
                 other.ping("n000", node.view().local().addr).await.expect("the node should respond");
                 node.shutdown().await;
                 other.shutdown().await;

@@ -83,7 +83,7 @@ fn discovery_with_an_interval_of_zero_runs_only_while_a_node_is_alone() {
         let looks = || world.nodes[0].metrics().discoveries;
         assert!((7..=11).contains(&looks()), "{} queries in one minute alone", looks());
         let one = started(world.builder(1)).await;
-        assert_eq!(world.nodes[0].ready(Until::Members(2), secs(15)).await, Ok(true));
+        assert!(world.nodes[0].ready(Until::Members(2), secs(15)).await.unwrap().is_met());
         let before = looks();
         sleep(secs(600)).await;
         assert_eq!(looks(), before);
@@ -238,7 +238,7 @@ mod real_time {
             drop(ended);
             let b = started(builder.seeds(list_of(&a))).await;
             // The blocked thread does not prevent the node from joining, being joined or running.
-            assert_eq!(b.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
+            assert!(b.ready(Until::Members(2), WAIT_LIMIT).await.unwrap().is_met());
             let c = started(local("c")).await;
             c.join(&[&b.view().local().addr.to_string()]).await.expect("node b should respond");
             let times = || asked.each_ref().map(|asked| asked.load(SeqCst));
@@ -285,7 +285,7 @@ mod real_time {
             // Rename the file into place, so that readers see no partial write.
             std::fs::write(path.with_extension("new"), text).expect("the write should succeed");
             std::fs::rename(path.with_extension("new"), &path).expect("the same directory");
-            assert_eq!(b.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
+            assert!(b.ready(Until::Members(2), WAIT_LIMIT).await.unwrap().is_met());
 
             let missing = FromFile::new(dir.file("none")).seeds().await.expect_err("the file does not exist");
             assert!(missing.to_string().contains("none: "), "{missing}");
@@ -329,7 +329,7 @@ mod real_time {
                 let a = started(local("a")).await;
                 let script = format!("echo '# ours'; echo {}", list_of(&a)[0]);
                 let b = started(local("b").seeds(sh(&script))).await;
-                assert_eq!(b.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
+                assert!(b.ready(Until::Members(2), WAIT_LIMIT).await.unwrap().is_met());
             });
         }
 

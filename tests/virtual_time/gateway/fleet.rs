@@ -1,14 +1,13 @@
-//! The simulated devices and operators, and the ledger of their connections and commands.
+//! The simulated devices and operators, and the record of their connections.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use actix_memberlist::testing::{Replica, TestCluster};
-use memberlist_tests::campaign::{Findings, Rng, narrate, pick, spawn};
+use actix_memberlist::testing::Replica;
+use memberlist_tests::campaign::{Arena, Ledger, Outcome, narrate, pick, spawn};
 use memberlist_tests::ms;
 use rand::RngExt;
-use rand::seq::IndexedRandom;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, DuplexStream, duplex};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
@@ -36,14 +35,11 @@ struct Device {
 }
 
 pub struct Fleet {
-    pub cluster: TestCluster,
-    pub rng: RefCell<Rng>,
-    pub findings: RefCell<Findings>,
+    pub arena: Arena,
     pub has_wrong_clock: Cell<bool>,
     devices: [RefCell<Device>; IDS.len()],
-    last_command: Cell<u64>,
-    /// The device that has run each command.
-    runs: RefCell<BTreeMap<u64, usize>>,
+    /// The commands, by device.
+    pub commands: Ledger<usize>,
 }
 
 /// Lists a connection as served, until its task ends or is killed.
@@ -60,43 +56,21 @@ impl Drop for Served {
 }
 
 impl Fleet {
-    pub fn new(cluster: TestCluster, rng: Rng) -> Self {
-        Self {
-            cluster,
-            rng: RefCell::new(rng),
-            findings: RefCell::default(),
-            has_wrong_clock: Cell::new(false),
-            devices: Default::default(),
-            last_command: Cell::new(0),
-            runs: RefCell::default(),
-        }
-    }
-
-    fn fail(&self, check: Check, violation: String) {
-        self.findings.borrow_mut().fail(check, || violation);
-    }
-
-    fn count(&self, situation: &str) {
-        self.findings.borrow_mut().count(situation, 1);
-    }
-
-    /// Chooses a replica as a load balancer does, which has not noticed that a replica is paused.
-    fn any_replica(&self) -> Option<Replica> {
-        let mut replicas = self.cluster.replicas();
-        replicas.retain(Replica::is_ready);
-        replicas.choose(&mut *self.rng.borrow_mut()).cloned()
+    pub fn new(arena: Arena) -> Rc<Self> {
+        let commands = Ledger::new(arena.clone());
+        Rc::new(Self { arena, has_wrong_clock: Cell::new(false), devices: Default::default(), commands })
     }
 
     pub async fn reconnect_in_burst(self: &Rc<Self>, device: usize) {
-        let count = self.rng.borrow_mut().random_range(1..=5);
+        let count = self.arena.rng().random_range(1..=5);
         for _ in 0..count {
-            let old_socket = pick(&mut self.rng.borrow_mut(), &[OldSocket::Closed, OldSocket::Abandoned]);
+            let old_socket = pick(&mut self.arena.rng(), &[OldSocket::Closed, OldSocket::Abandoned]);
             self.disconnect(device, old_socket);
             self.devices[device].borrow_mut().follows_mistake = false;
             self.connect(device);
 
-            let max_gap = pick(&mut self.rng.borrow_mut(), &[0, 10, 500, 500]);
-            let gap = self.rng.borrow_mut().random_range(0..=max_gap);
+            let max_gap = pick(&mut self.arena.rng(), &[0, 10, 500, 500]);
+            let gap = self.arena.rng().random_range(0..=max_gap);
             sleep(ms(gap)).await;
         }
     }
@@ -117,7 +91,7 @@ impl Fleet {
         drop(state);
 
         let (mut socket, gateway_socket) = duplex(4096);
-        if let Some(replica) = self.any_replica() {
+        if let Some(replica) = self.arena.ready_replica() {
             narrate(|| format!("device {device} opens connection {connection} to {}", replica.addr()));
             self.serve(&replica, gateway_socket, device, connection);
         }
@@ -127,7 +101,7 @@ impl Fleet {
             let _ = socket.write_all(format!("{}\n", IDS[device]).as_bytes()).await;
             let until_closed = async {
                 fleet.answer_lines(device, &mut socket).await;
-                let delay = fleet.rng.borrow_mut().random_range(1..500);
+                let delay = fleet.arena.rng().random_range(1..500);
                 sleep(ms(delay)).await;
             };
             let old_socket = tokio::select! {
@@ -137,7 +111,7 @@ impl Fleet {
             };
 
             if old_socket == Ok(OldSocket::Abandoned) {
-                fleet.count("abandoned sockets");
+                fleet.arena.count("abandoned sockets");
                 let _ = tokio::io::copy(&mut socket, &mut tokio::io::sink()).await;
             }
         });
@@ -148,7 +122,7 @@ impl Fleet {
         let served = Served { fleet: self.clone(), device, connection };
 
         let App { devices, shutdown, .. } = replica.app();
-        let latency = ms(self.rng.borrow_mut().random_range(0..30));
+        let latency = ms(self.arena.rng().random_range(0..30));
         replica.spawn(async move {
             sleep(latency).await;
             let result = devices.serve(socket, shutdown.close_stream()).await;
@@ -161,15 +135,16 @@ impl Fleet {
     }
 
     fn record_replacement(&self, device: usize, connection: usize) {
-        self.count("replaced connections");
+        self.arena.count("replaced connections");
         let mut state = self.devices[device].borrow_mut();
         if connection != state.newest {
             return;
         }
 
-        self.count("newest connections closed");
+        self.arena.count("newest connections closed");
         if !self.has_wrong_clock.get() || state.follows_mistake {
-            self.fail(Check::NewestStaysOpen, format!("device {device} lost its connection {connection}"));
+            self.arena
+                .fail(Check::NewestStaysOpen, format!("device {device} lost its connection {connection}"));
         }
         state.follows_mistake = true;
     }
@@ -179,10 +154,7 @@ impl Fleet {
         let mut lines = BufReader::new(socket).lines();
         while let Ok(Some(line)) = lines.next_line().await {
             if let Some(command) = line.strip_prefix("run ") {
-                let earlier_run = self.runs.borrow_mut().insert(command.parse().unwrap(), device);
-                if earlier_run.is_some() {
-                    self.fail(Check::CommandRunsOnce, format!("command {command} ran twice"));
-                }
+                self.commands.note_run(command.parse().unwrap(), &device);
             }
 
             sleep(ms(2)).await;
@@ -193,8 +165,8 @@ impl Fleet {
     /// Sends commands from random replicas to random devices. Never returns.
     pub async fn send_commands(self: &Rc<Self>) {
         loop {
-            let device = self.rng.borrow_mut().random_range(0..IDS.len());
-            if let Some(replica) = self.any_replica() {
+            let device = self.arena.rng().random_range(0..IDS.len());
+            if let Some(replica) = self.arena.ready_replica() {
                 let fleet = self.clone();
                 let app = replica.app();
                 replica.spawn(async move { drop(fleet.send_command(&app, device).await) });
@@ -204,16 +176,13 @@ impl Fleet {
     }
 
     async fn send_command(&self, app: &App, device: usize) -> Result<(), String> {
-        self.last_command.update(|last| last + 1);
-        let command = self.last_command.get();
+        let command = self.commands.begin(device);
         let result = app.devices.send(IDS[device], &command.to_string()).await;
-        self.count(if result.is_ok() { "acknowledged commands" } else { "failed commands" });
+        self.commands.end(command, if result.is_ok() { Outcome::Acknowledged } else { Outcome::Unknown });
 
         let answer = result.map_err(|error| error.to_string())?;
-        let runner = self.runs.borrow().get(&command).copied();
-        if runner != Some(device) || answer != format!("did run {command}") {
-            let violation = format!("command {command} for device {device} ran on {runner:?}: {answer}");
-            self.fail(Check::AcknowledgedCommandHasRun, violation);
+        if answer != format!("did run {command}") {
+            self.arena.fail(Check::OwnAnswer, format!("command {command} for device {device} got: {answer}"));
         }
         Ok(())
     }
@@ -225,7 +194,7 @@ impl Fleet {
             state.follows_mistake = false;
             if state.served != BTreeSet::from([state.newest]) {
                 let Device { newest, served, .. } = &*state;
-                self.fail(
+                self.arena.fail(
                     Check::OneConnection,
                     format!("device {device} has {served:?} instead of {newest}"),
                 );
@@ -235,16 +204,16 @@ impl Fleet {
 
     /// Checks that each replica lists one entry for each device. Only the newest connection answers commands.
     pub async fn audit_entries(&self) {
-        for replica in self.cluster.replicas() {
+        for replica in self.arena.cluster.replicas() {
             let app: App = replica.app();
             let entries = app.services.list("device/*").unwrap();
             if entries.len() != IDS.len() {
-                self.fail(Check::OneConnection, format!("{} lists {entries:?}", replica.addr()));
+                self.arena.fail(Check::OneConnection, format!("{} lists {entries:?}", replica.addr()));
             }
 
             for device in 0..IDS.len() {
                 if let Err(error) = self.send_command(&app, device).await {
-                    self.fail(Check::CommandsSucceed, format!("device {device}: {error}"));
+                    self.arena.fail(Check::CommandsSucceed, format!("device {device}: {error}"));
                 }
             }
         }

@@ -1,7 +1,8 @@
 //! A randomized campaign for the example `gateway`, whose sockets are in memory here.
 //!
 //! Devices reconnect in bursts, 0 to 500 ms apart, and abandon their old sockets. During each burst, replicas pause,
-//! fail, are deployed or get a wrong clock, and every replica sends commands. The properties are in [`Check`].
+//! fail, are deployed or get a wrong clock, and every replica sends commands. The properties are in [`Check`] and
+//! in the ledger.
 //!
 //! # Excuses
 //!
@@ -15,7 +16,7 @@ use actix_memberlist::testing::{Replica, TestCluster};
 use actix_memberlist::{Cluster, GracefulShutdown, MemberState};
 use actix_memberlist_services::Services;
 use futures_util::future::join_all;
-use memberlist_tests::campaign::{Findings, Rng, Script, by_tier, narrate, pick, seeds, spawn};
+use memberlist_tests::campaign::{Arena, Campaign, Rng, by_tier, pick, seeds, spawn};
 use memberlist_tests::{cluster_test, faults, ms, secs};
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
@@ -46,9 +47,8 @@ const SEEDS: u64 = 40;
 
 #[derive(Debug)]
 enum Check {
-    CommandRunsOnce,
-    /// The device for which an acknowledged command was meant has run it.
-    AcknowledgedCommandHasRun,
+    /// A command gets the answer to itself.
+    OwnAnswer,
     /// Once the cluster has settled, each device has one connection, which is its newest.
     OneConnection,
     /// Once the cluster has settled, commands from all replicas succeed.
@@ -58,7 +58,7 @@ enum Check {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Fault {
+pub enum Fault {
     None,
     Pause(Duration),
     CrashOfTwo,
@@ -90,27 +90,10 @@ async fn start(node: Cluster) -> App {
     App { devices: Devices::new(node, services.clone()), services, shutdown }
 }
 
-fn draw(seed: u64) -> Script<(), Fault> {
-    let mut rng = Rng::seed_from_u64(seed);
-    // Half of the runs have correct clocks, and therefore no excuse for closing a newest connection.
-    let kinds = if rng.random() { 6 } else { 8 };
-    let mut draw_fault = || match rng.random_range(0..kinds) {
-        0 => Fault::None,
-        1 | 2 => Fault::Pause(pick(&mut rng, &[ms(300), secs(2), secs(8), secs(40)])),
-        3 => Fault::CrashOfTwo,
-        4 => Fault::LossOfTwoHosts,
-        5 => Fault::Deploy,
-        6 => Fault::ClockAhead(pick(&mut rng, &[ms(100), secs(2), secs(600)])),
-        _ => Fault::ClockBehind(pick(&mut rng, &[ms(100), secs(2), secs(600)])),
-    };
-    let steps = (0..6).map(|_| draw_fault()).collect();
-    Script { seed, plan: (), steps, rng }
-}
-
 async fn inject(fleet: &Fleet, fault: Fault) {
-    let cluster = &fleet.cluster;
+    let cluster = &fleet.arena.cluster;
     let mut replicas = cluster.replicas();
-    replicas.shuffle(&mut *fleet.rng.borrow_mut());
+    replicas.shuffle(&mut *fleet.arena.rng());
     let set_clock = |time| {
         fleet.has_wrong_clock.set(true);
         cluster.set_clock(faults::number_of(cluster, &replicas[0]), time);
@@ -140,42 +123,66 @@ async fn until_members_agree(cluster: &TestCluster) {
     }
 }
 
-async fn run(cluster: TestCluster, script: Script<(), Fault>) -> Findings {
-    cluster.start(REPLICAS, start).await;
-    let fleet = Rc::new(Fleet::new(cluster.clone(), script.rng));
+impl Campaign for Fleet {
+    type Plan = ();
+    type Step = Fault;
 
-    for fault in script.steps {
-        narrate(|| format!("{fault:?}"));
-        let reconnects = join_all((0..IDS.len()).map(|device| fleet.reconnect_in_burst(device)));
-        let delay = ms(fleet.rng.borrow_mut().random_range(0..1000));
+    fn draw(rng: &mut Rng) -> ((), Vec<Fault>) {
+        // Half of the runs have correct clocks, and therefore no excuse for closing a newest connection.
+        let kinds = if rng.random() { 6 } else { 8 };
+        let draw_fault = |_| match rng.random_range(0..kinds) {
+            0 => Fault::None,
+            1 | 2 => Fault::Pause(pick(rng, &[ms(300), secs(2), secs(8), secs(40)])),
+            3 => Fault::CrashOfTwo,
+            4 => Fault::LossOfTwoHosts,
+            5 => Fault::Deploy,
+            6 => Fault::ClockAhead(pick(rng, &[ms(100), secs(2), secs(600)])),
+            _ => Fault::ClockBehind(pick(rng, &[ms(100), secs(2), secs(600)])),
+        };
+        ((), (0..6).map(draw_fault).collect())
+    }
+
+    async fn start(arena: Arena, (): ()) -> Rc<Self> {
+        arena.cluster.start(REPLICAS, start).await;
+        let fleet = Self::new(arena);
+        for device in 0..IDS.len() {
+            fleet.connect(device);
+        }
+        fleet
+    }
+
+    async fn run_step(self: &Rc<Self>, fault: Fault) {
+        let reconnects = join_all((0..IDS.len()).map(|device| self.reconnect_in_burst(device)));
+        let delay = ms(self.arena.rng().random_range(0..1000));
         let delayed_fault = async {
             sleep(delay).await;
-            inject(&fleet, fault).await;
+            inject(self, fault).await;
         };
-        tokio::select! {
-            biased;
-            _ = async { tokio::join!(reconnects, delayed_fault) } => {}
-            () = fleet.send_commands() => {}
-        }
+        tokio::join!(reconnects, delayed_fault);
+    }
 
-        until_members_agree(&cluster).await;
+    async fn send_traffic(self: &Rc<Self>) {
+        self.send_commands().await;
+    }
+
+    async fn audit(self: &Rc<Self>) {
+        let cluster = &self.arena.cluster;
+        until_members_agree(cluster).await;
         sleep(SETTLING_TIME).await;
-        fleet.audit_entries().await;
+        self.audit_entries().await;
         sleep(GREETING_TIMEOUT).await;
-        fleet.audit_sockets();
+        self.audit_sockets();
+        self.commands.audit_runs();
         cluster.start(REPLICAS - cluster.replicas().len(), start).await;
     }
-    fleet.findings.take()
 }
 
 #[test]
 fn each_device_keeps_its_newest_connection_and_no_command_runs_twice() {
-    let run_script =
-        |script: Script<(), Fault>| TestCluster::run(script.seed, async |cluster| run(cluster, script).await);
-    let totals = seeds(0..by_tier(16, SEEDS, 2000)).run_scripts(draw, run_script);
+    let totals = seeds(0..by_tier(16, SEEDS, 2000)).run_campaign::<Fleet>();
     totals.assert_covered(
         SEEDS,
-        ["abandoned sockets", "replaced connections", "acknowledged commands", "failed commands"],
+        ["abandoned sockets", "replaced connections", "Acknowledged writes", "Unknown writes"],
     );
 }
 
@@ -195,7 +202,7 @@ async fn command_for_an_offline_or_invalid_device_fails_without_a_wait(cluster: 
 #[cluster_test]
 async fn keepalive_closes_the_abandoned_socket_of_a_device_that_stays_offline(cluster: TestCluster) {
     cluster.start(REPLICAS, start).await;
-    let fleet = Rc::new(Fleet::new(cluster.clone(), Rng::seed_from_u64(0)));
+    let fleet = Fleet::new(Arena::new(cluster.clone(), Rng::seed_from_u64(0)));
     let connection_count = || cluster.app::<App>(0).services.list("device/*").unwrap().len();
 
     fleet.connect(0);

@@ -54,10 +54,12 @@ async fn three(seed: u64, discovery: Discovery) -> (World, Names) {
         }
         Discovery::BySource => builder.seeds(FromDns::new("db")).start().await.expect("a node starts"),
     };
-    assert_eq!(node.ready(Until::Members(3), MINUTE).await, Ok(true));
+    assert!(node.ready(Until::Members(3), MINUTE).await.unwrap().is_met());
 
     world.nodes.push(node);
     world.nodes.extend(others);
+    // Gossip also goes to the addresses of members that have just died.
+    sleep(secs(10)).await;
     (world, names)
 }
 
@@ -137,7 +139,7 @@ fn rejoin_file_leads_only_to_members_of_its_own_cluster() {
             assert!(strangers.iter().all(|node| names(node) == ["x0", "x1"]), "{wire:?}");
             // Node 2 restarts as a new instance, and is found at its old address.
             let back = started(&world, 2, "n002", None).await;
-            assert_eq!(node.ready(Until::Members(2), MINUTE).await, Ok(true), "{wire:?}");
+            assert!(node.ready(Until::Members(2), MINUTE).await.unwrap().is_met(), "{wire:?}");
             sleep(5 * MINUTE).await;
             assert_eq!((names(&node), names(&back)), (vec!["n000".into(), "n002".into()], names(&node)));
             assert!(strangers.iter().all(|node| names(node) == ["x0", "x1"]), "{wire:?}");
@@ -155,7 +157,7 @@ fn seed_address_is_joined_again_whatever_node_has_it_now() {
         let dead = |world: &World| world.state(0, 1) == Some(MemberState::Dead);
         assert!(world.wait_until(2 * MINUTE, dead).await.is_some());
         let next = started(&world, 1, "m1", None).await;
-        assert_eq!(world.nodes[0].ready(Until::Members(2), 2 * MINUTE).await, Ok(true));
+        assert!(world.nodes[0].ready(Until::Members(2), 2 * MINUTE).await.unwrap().is_met());
         assert_eq!(names(&next), ["m1", "n000"]);
     });
 }
@@ -166,7 +168,7 @@ fn restarted_node_rejoins_through_a_new_member_at_an_old_address() {
         let (world, store) = killed(5, Config::lan()).await;
         let _others = [started(&world, 21, "n001", None).await, started(&world, 2, "m2", Some(21)).await];
         let node = world.builder(0).memory_store(&store).rng_seed(7).start().await.expect("a node starts");
-        assert_eq!(node.ready(Until::Members(3), MINUTE).await, Ok(true));
+        assert!(node.ready(Until::Members(3), MINUTE).await.unwrap().is_met());
         assert_eq!(names(&node), ["m2", "n000", "n001"]);
     });
 }

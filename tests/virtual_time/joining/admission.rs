@@ -54,7 +54,7 @@ fn nodes_in_different_allowed_networks_can_join() {
         let b = node(&world, "b", "10.2.0.1:7946", allowing(&["10.0.0.0/8"])).await;
         join(&b, "10.1.0.1").await.expect("b is allowed");
         for node in [&a, &b] {
-            assert_eq!(node.ready(Until::Members(2), secs(5)).await, Ok(true));
+            assert!(node.ready(Until::Members(2), secs(5)).await.unwrap().is_met());
         }
     });
 }

@@ -107,7 +107,10 @@ fn nodes_that_start_together_ignore_unreachable_seeds_and_themselves() {
                 add(&mut world, node).await;
             }
             assert_stable(&world, &[0, 1, 2].map(private)).await;
-            assert!(world.nodes.iter().all(|node| node.view().local().incarnation == 2), "one change each");
+            assert!(
+                world.nodes.iter().all(|node| node.view().local().incarnation == 3),
+                "one move and one phase each"
+            );
         });
     }
 }
@@ -123,7 +126,7 @@ fn default_route_is_kept_if_it_reaches_a_seed_and_later_peers_change_nothing() {
         }
         world.nodes[1].join(&[&private(2).to_string()]).await.unwrap();
         assert_stable(&world, &[public(0), public(1), private(2)]).await;
-        assert!(world.nodes[..2].iter().all(|node| node.view().local().incarnation == 1));
+        assert!(world.nodes[..2].iter().all(|node| node.view().local().incarnation == 2), "one phase each");
     });
 }
 

@@ -202,7 +202,7 @@ fn nodes_join_only_peers_with_the_same_label() {
         let c = world.builder(3).label("one").start().await.expect("the node starts");
         c.join(&["10.0.0.1:7946"]).await.expect("the labels match");
         for node in [&a, &c] {
-            assert_eq!(node.ready(Until::Members(2), TIMEOUT).await, Ok(true));
+            assert!(node.ready(Until::Members(2), TIMEOUT).await.unwrap().is_met());
         }
         sleep(TIMEOUT).await;
         assert_eq!([&a, &b, &none, &c].map(|node| node.view().all().count()), [2, 1, 1, 2]);

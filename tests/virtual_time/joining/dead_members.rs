@@ -165,6 +165,7 @@ fn crashed_node_relies_on_peers_that_kept_running() {
         sleep(secs(10)).await;
         fleet.world.kill(2).await;
         fleet.stop(3).await;
+        sleep(secs(1)).await;
         fleet.start(2, fleet.builder(2)).await;
         assert_eq!(fleet.expected_back()[2], "");
     });

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 
 use actix_memberlist::discover::{JoinError, Joined, Refusal};
 use actix_memberlist::internal::LogCause;
-use actix_memberlist::{Cluster, Config, MemberEvent, MemberState, Replay, Until};
+use actix_memberlist::{Cluster, Config, MemberEvent, MemberState, Phase, Replay, Until};
 use memberlist_tests::campaign::spawn;
 use memberlist_tests::log::Log;
 use memberlist_tests::{IMMEDIATE, World, addr, drain, events, ms, paused, secs, seed, silent};
@@ -110,13 +110,15 @@ fn joiner_with_a_taken_name_is_refused_on_both_sides() {
     });
 }
 
-/// Returns the addresses of the kept member and of its rival for each event. Panics if an event is no conflict.
+/// Returns the addresses of the kept member and of its rival for each event. Panics if an event is neither a conflict nor
+/// the end of a start.
 fn conflicts(events: Vec<MemberEvent>) -> Vec<(SocketAddr, SocketAddr)> {
     let addresses = |event| match event {
-        MemberEvent::Conflict { kept, other, .. } => (kept.addr, other),
+        MemberEvent::Conflict { kept, other, .. } => Some((kept.addr, other)),
+        MemberEvent::Updated { before, .. } if before.phase() == Phase::Starting => None,
         event => panic!("not a conflict: {event}"),
     };
-    events.into_iter().map(addresses).collect()
+    events.into_iter().filter_map(addresses).collect()
 }
 
 #[test]
@@ -247,7 +249,7 @@ fn a_thousand_seeds_of_which_half_are_dead_are_joined_within_two_seconds() {
         let seeds: Vec<String> = dead.chain(alive).map(seed).collect();
         let (node, start) = (&world.nodes[0], Instant::now());
         let (joined, took) = tokio::join!(join_through(node, &seeds), async {
-            assert_eq!(node.ready(Until::Members(live + 1), secs(60)).await, Ok(true));
+            assert!(node.ready(Until::Members(live + 1), secs(60)).await.unwrap().is_met());
             start.elapsed()
         });
         assert!(took <= secs(2), "{took:?}");

@@ -119,7 +119,7 @@ fn ready_waits_for_any_condition() {
         let mut world = World::cluster(5, Config::lan(), 2).await;
         world.add(world.builder(2).tag("role", "db").seeds(seed(0))).await;
         let has_database = |view: &View| view.alive().any(|member| member.tags().contains_key("role"));
-        assert_eq!(world.nodes[1].ready(has_database, TIMEOUT).await, Ok(true));
-        assert_eq!(world.nodes[1].ready(|view: &View| view.alive_count() > 9, secs(1)).await, Ok(false));
+        assert!(world.nodes[1].ready(has_database, TIMEOUT).await.unwrap().is_met());
+        assert!(!world.nodes[1].ready(|view: &View| view.alive_count() > 9, secs(1)).await.unwrap().is_met());
     });
 }

@@ -14,7 +14,7 @@ mod join_state;
 mod last_replica;
 mod old_peers;
 mod platforms;
-mod resolver;
+pub mod resolver;
 mod restart;
 mod seed_restart;
 mod wrong_key;

@@ -3,7 +3,6 @@
 use actix::Arbiter;
 use actix_memberlist::internal::builder_from_variables;
 use actix_memberlist::{Config, MapOptions};
-use memberlist_tests::log::Log;
 use memberlist_tests::{World, addr, paused, secs, seed};
 use tokio::time::sleep;
 
@@ -31,23 +30,45 @@ fn node_recognizes_only_its_own_name_on_loopback() {
     }
 }
 
-#[test]
-fn empty_join_variable_delays_neither_a_node_on_loopback_nor_one_with_other_seeds() {
-    for (bind, seeds, waits) in
-        [("127.0.0.1:7946", "", false), (&seed(0), &seed(0), false), (&seed(0), "", true)]
-    {
-        Log::of(async |log| {
-            let world = World::new(1, Config::lan());
-            let variables = [("MEMBERLIST_NAME", "web"), ("MEMBERLIST_BIND", bind), ("MEMBERLIST_JOIN", "")];
-            let builder =
-                builder_from_variables(variables.map(|(name, value)| (name.into(), value.into()))).unwrap();
-            let builder = builder.plaintext().network(world.network.clone()).arbiter(Arbiter::current());
-            let node = builder.seeds(seeds.to_owned()).start().await.unwrap();
+/// Starts a node from these variables and further `seeds`. Returns the error of the start, if there is one.
+fn start_error(variables: &[(&str, &str)], seeds: &str) -> Option<String> {
+    paused(async {
+        let world = World::new(1, Config::lan());
+        let variables =
+            variables.iter().map(|(name, value)| (format!("MEMBERLIST_{name}").into(), value.into()));
+        let builder = builder_from_variables(variables).unwrap();
+        let builder = builder.plaintext().network(world.network.clone()).arbiter(Arbiter::current());
+        builder.seeds(seeds.to_owned()).start().await.err().map(|error| error.to_string())
+    })
+}
 
-            sleep(secs(1)).await;
-            assert_eq!(node.readiness().is_ready(), !waits);
-            assert_eq!(log.with("is set but empty").len(), usize::from(waits));
-        });
+#[test]
+fn empty_join_variable_stops_the_start_unless_the_node_is_on_loopback_or_has_other_seeds() {
+    for empty in ["", " ", ","] {
+        let variables = [("NAME", "web"), ("JOIN", empty), ("BIND", &seed(0))];
+        let error = start_error(&variables, "").unwrap();
+        assert!(error.contains("MEMBERLIST_JOIN is set but empty"), "{error}");
+
+        assert_eq!(start_error(&variables, &seed(0)), None);
+        assert_eq!(start_error(&variables[..2], ""), None);
+    }
+    assert_eq!(start_error(&[("NAME", "web"), ("BIND", &seed(0))], ""), None);
+}
+
+#[test]
+fn unknown_variable_stops_only_a_start_without_seeds_and_the_error_suggests_the_right_one() {
+    for (unknown, intended) in [("SEEDS", "JOIN"), ("JION", "JOIN"), ("PEERS", "JOIN"), ("LABLE", "LABEL")] {
+        let variables = [("NAME", "web"), (unknown, "secret")];
+        let error = start_error(&variables, "").unwrap();
+        assert!(error.contains(&format!("unknown variable MEMBERLIST_{unknown}")), "{error}");
+        assert!(error.ends_with(&format!("did you mean MEMBERLIST_{intended}?")), "{error}");
+        assert!(!error.contains("secret"), "{error}");
+
+        assert_eq!(start_error(&variables, &seed(0)), None);
+    }
+
+    for exempt in [("LOG", "debug"), ("CONFIG", "agent.toml"), ("URL", "x"), ("SERVICE_HOST", "10.0.0.1")] {
+        assert_eq!(start_error(&[("NAME", "web"), exempt], ""), None);
     }
 }
 

@@ -16,10 +16,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// A mock resolver with configurable names. Counts total and in-flight calls.
 #[derive(Clone, Default)]
-pub(super) struct Names {
+pub struct Names {
     hosts: Arc<Mutex<BTreeMap<String, Vec<SocketAddr>>>>,
     /// Whether the name server fails.
-    pub(super) fails: Arc<AtomicBool>,
+    pub fails: Arc<AtomicBool>,
     running: Arc<AtomicUsize>,
     calls: Arc<AtomicUsize>,
 }
@@ -33,11 +33,11 @@ impl Drop for Running {
 }
 
 impl Names {
-    pub(super) fn set(&self, name: &str, addrs: impl IntoIterator<Item = SocketAddr>) {
+    pub fn set(&self, name: &str, addrs: impl IntoIterator<Item = SocketAddr>) {
         self.hosts.lock().expect("no panic").insert(name.to_owned(), addrs.into_iter().collect());
     }
 
-    pub(super) fn forget(&self, name: &str) {
+    pub fn forget(&self, name: &str) {
         self.hosts.lock().expect("no panic").remove(name);
     }
 }
@@ -129,7 +129,7 @@ fn resolver_panic_fails_only_its_seed() {
         let (mut world, names) = (World::new(4, silent()), Names::default());
         world.start(1).await;
         let node = started(world.builder(1).resolver(names).seeds(["panics", "10.0.0.1"])).await;
-        assert_eq!(node.ready(Until::Members(2), secs(5)).await, Ok(true));
+        assert!(node.ready(Until::Members(2), secs(5)).await.unwrap().is_met());
         let joined = node.join(&["panics", "10.0.0.1"]).await.expect("one seed answers");
         let [(seed, JoinError::Resolve(why))] = &joined.failed[..] else { panic!("{:?}", joined.failed) };
         assert!(seed == "panics" && why.contains("a resolver of the test's own"), "{why}");
@@ -145,7 +145,7 @@ fn seed_source_follows_dns_changes() {
         world.start(2).await;
         names.set("db", [addr(0)]);
         let node = started(world.builder(2).resolver(names.clone()).seeds(FromDns::new("db"))).await;
-        assert_eq!(node.ready(Until::Members(2), secs(5)).await, Ok(true));
+        assert!(node.ready(Until::Members(2), secs(5)).await.unwrap().is_met());
         world.kill(0).await;
         names.set("db", [addr(1)]);
         assert!(world.wait_until(secs(60), |_| node.view().get("n001").is_some()).await.is_some());

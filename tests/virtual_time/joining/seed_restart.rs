@@ -44,7 +44,7 @@ async fn restart_seed(world: &mut World) -> Duration {
     world.network.plug_in(addr(0));
     let start = Instant::now();
     world.nodes[0] = started(world.builder(0).seeds(seed(0))).await;
-    assert_eq!(world.nodes[0].ready(Until::Members(world.nodes.len()), secs(60)).await, Ok(true));
+    assert!(world.nodes[0].ready(Until::Members(world.nodes.len()), secs(60)).await.unwrap().is_met());
     start.elapsed()
 }
 
@@ -94,7 +94,7 @@ fn seed_that_returns_with_another_name_and_address_is_found_through_dns() {
             sleep(secs(3)).await;
             names.set("seed", [addr(new)]);
             world.add(world.builder(new).resolver(names.clone()).seeds("seed")).await;
-            assert_eq!(world.nodes[new].ready(Until::Members(3), secs(2)).await, Ok(true));
+            assert!(world.nodes[new].ready(Until::Members(3), secs(2)).await.unwrap().is_met());
         }
     });
 }
@@ -164,7 +164,7 @@ fn crashed_seed_joins_the_first_peer_that_probes_it() {
         let is_probed = |world: &World| world.nodes[0].metrics().dropped["not_for_me"] > 0;
         world.wait_until(secs(4), is_probed).await.expect("a peer probes the previous instance");
         // The probe fails only after a second.
-        assert_eq!(world.nodes[0].ready(Until::Members(3), ms(200)).await, Ok(true));
+        assert!(world.nodes[0].ready(Until::Members(3), ms(200)).await.unwrap().is_met());
     });
 }
 

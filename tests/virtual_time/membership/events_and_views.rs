@@ -23,7 +23,7 @@ use super::{TIMEOUT, next};
 /// Formats the member fields that events report. An incarnation change alone causes no event.
 fn seen(member: &Member) -> String {
     let Member { id, addr, state, meta, tags, .. } = member;
-    format!("{id} {addr} {state} {meta:?} {tags:?}")
+    format!("{id} {addr} {state} {meta:?} {tags:?} {}", member.phase())
 }
 
 pub(super) fn all_seen<'a>(members: impl Iterator<Item = &'a Arc<Member>>) -> BTreeMap<String, String> {
@@ -133,17 +133,18 @@ fn events_after_a_snapshot_follow_each_other_and_lead_to_the_view() {
 fn replay_of_events_gives_each_living_member_and_no_replay_gives_none() {
     paused(async {
         let world = World::cluster(2, Config::lan(), 5).await;
+        world.all_serve().await;
         world.kill(4).await;
         assert!(world.wait_until(secs(60), |w| w.state(0, 4) == Some(MemberState::Dead)).await.is_some());
         let rev = world.nodes[0].view().rev();
         let mut replayed = events(&world.nodes[0], Replay::Events);
         let mut nothing = events(&world.nodes[0], Replay::None);
         sleep(ms(10)).await;
-        world.nodes[3].leave(secs(1)).await.expect("the node is running");
+        world.nodes[3].set_tag("role", "web").await.expect("the node is running");
         sleep(secs(1)).await;
 
         let replayed = drain(&mut replayed).await;
-        let (first, [MemberEvent::Left { rev: next, .. }]) = replayed.split_at(4) else {
+        let (first, [MemberEvent::Updated { rev: next, .. }]) = replayed.split_at(4) else {
             panic!("{replayed:?}")
         };
         let name = |event| match event {
@@ -154,7 +155,7 @@ fn replay_of_events_gives_each_living_member_and_no_replay_gives_none() {
         assert!(names.into_iter().eq(["n000", "n001", "n002", "n003"]), "{first:?}");
         assert_eq!(*next, rev + 1);
         let told = drain(&mut nothing).await;
-        assert!(matches!(&told[..], [MemberEvent::Left { rev: r, .. }] if *r == rev + 1), "{told:?}");
+        assert!(matches!(&told[..], [MemberEvent::Updated { rev: r, .. }] if *r == rev + 1), "{told:?}");
     });
 }
 

@@ -6,7 +6,7 @@ use actix_memberlist::MemberState::{Alive, Dead, Left};
 use actix_memberlist::discover::JoinError;
 use actix_memberlist::member_info::{AccusationOutcome, Evidence, UpdateError};
 use actix_memberlist::node_actor::{ForceLeave, SetTags};
-use actix_memberlist::{Broadcast, Cluster, Config, MemberEvent, MemberState, NodeId, Replay, Sender};
+use actix_memberlist::{Broadcast, Cluster, Config, MemberEvent, MemberState, NodeId, Phase, Replay, Sender};
 use memberlist_tests::recorder::user_bytes;
 use memberlist_tests::{IMMEDIATE, World, addr, drain, events, paused, secs, seed};
 use tokio::time::{Instant, sleep};
@@ -85,6 +85,7 @@ fn force_leave_of_a_live_or_unknown_member_is_refused() {
 fn force_leave_of_a_dead_member_reaches_all_and_lets_it_come_back() {
     paused(async {
         let world = World::cluster(5, Config::lan(), 6).await;
+        world.all_serve().await;
         let operator = &world.nodes[0];
         let name = "n005";
         world.kill(5).await;
@@ -186,7 +187,11 @@ fn node_that_left_answers_with_errors_and_rejoins_as_a_new_instance() {
             sleep(secs(1)).await;
             assert!(back(&world), "{}", world.disagreements(5));
         }
-        for (told, updates) in [(drain(&mut watch).await, 1), (drain(&mut own).await, 1)] {
+        for (mut told, updates) in [(drain(&mut watch).await, 1), (drain(&mut own).await, 1)] {
+            // The leave message can overtake the gossip about the phase.
+            told.retain(|event| {
+                event.kind() != "updated" || event.member().unwrap().phase() != Phase::Leaving
+            });
             let [MemberEvent::Left { member: left, why, .. }, MemberEvent::Joined { member, .. }, rest @ ..] =
                 &told[..]
             else {

@@ -24,6 +24,7 @@ fn assert_changes_no_state(pings: impl AsyncFnOnce(&Cluster)) {
     paused(async {
         let mut world = World::new(1, silent());
         world.start(3).await;
+        world.all_serve().await;
         world.nodes[1].join(&[&seed(0)]).await.expect("the join succeeds");
         sleep(secs(1)).await;
         let before: Vec<_> = world.nodes.iter().map(table).collect();

@@ -73,7 +73,7 @@ fn node_announces_a_new_host_address_unless_its_own_was_configured() {
         sleep(secs(5)).await;
         machines[0].moves(0, host(&[eth(3), DOCKER]));
         sleep(secs(30)).await;
-        assert_eq!(world.nodes[3].view().local().incarnation, 1);
+        assert_eq!(world.nodes[3].view().local().incarnation, 2, "only the phase has changed");
 
         for (i, machine) in [3, 4].into_iter().zip(&machines) {
             machine.moves(1, host(&[eth(i + 10), DOCKER]));

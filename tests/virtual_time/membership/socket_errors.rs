@@ -58,6 +58,7 @@ async fn with_faults(config: Config) -> (World, Faults) {
     world.add(world.builder(0).network(network)).await;
     world.start(2).await;
     world.meet().await;
+    world.all_serve().await;
     (world, faults)
 }
 

@@ -166,6 +166,7 @@ fn calls_that_wait_at_the_shutdown_are_answered() {
 fn dropping_the_last_handle_stops_the_node_and_peers_declare_it_dead() {
     paused(async {
         let mut world = World::cluster(7, Config::lan(), 4).await;
+        world.all_serve().await;
         let mut own = events(&world.nodes[3], Replay::None);
         let (first, second) = (world.nodes[3].clone(), world.nodes.remove(3));
         drop(first);
@@ -244,6 +245,7 @@ fn shutdown_leaves_nothing_of_a_node_running() {
 fn suspicion_that_runs_at_the_shutdown_never_fires() {
     paused(async {
         let world = World::cluster(28, ignore_refusals(), 4).await;
+        world.all_serve().await;
         let (member_events, listener) = record::<MemberEvent>();
         world.nodes[0].subscribe(listener.recipient(), Replay::None).expect("the node is running").detach();
         let (node_events, listener) = record::<NodeEvent>();

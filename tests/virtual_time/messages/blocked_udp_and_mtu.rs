@@ -245,7 +245,7 @@ fn member_with_blocked_udp_learns_of_changes_and_its_own_spread() {
             heard && world.nodes[..4].iter().all(|node| meta(node, "n004") == text("of 4"))
         };
         let ready = world.nodes[4].ready(Until::Members(6), Config::lan().push_pull_interval).await;
-        assert_eq!(ready, Ok(true));
+        assert!(ready.unwrap().is_met());
         assert!(world.wait_until(Config::lan().push_pull_interval, known).await.is_some());
     });
 }
@@ -401,7 +401,7 @@ fn member_that_sends_from_another_address_is_known_by_its_name() {
                 world.nodes.push(node);
             }
             world.join(1..4).await;
-            assert_eq!(world.nodes[1].ready(Until::Members(4), secs(30)).await, Ok(true));
+            assert!(world.nodes[1].ready(Until::Members(4), secs(30)).await.unwrap().is_met());
             let recorders: Vec<_> = world.nodes.iter().map(listen).collect();
             // Send before the first ping: datagrams to one member, and link messages to the other two.
             for n in 0..50 {

@@ -66,6 +66,18 @@ fn held_broadcasts_reach_each_member_once_whichever_side_joins() {
 }
 
 #[test]
+fn broadcast_is_held_for_at_most_the_link_window() {
+    let config = Config::lan();
+    let (received, pruned) = received_after_join(config.clone(), async |node| {
+        node.broadcast_bytes(Broadcast::new("stale")).unwrap();
+        sleep(ms(200)).await;
+        node.broadcast_bytes(Broadcast::new("recent")).unwrap();
+        sleep(config.link_window - ms(2100)).await;
+    });
+    assert_eq!((received, pruned), (vec![Bytes::from("recent")], 1));
+}
+
+#[test]
 fn held_broadcasts_beyond_the_limits_evict_the_oldest_and_are_counted() {
     let config = Config { max_user_broadcast_bytes: 64 << 10, ..Config::lan() };
     for (len, capacity) in [(4, config.max_user_broadcasts), (512, 128)] {

@@ -18,7 +18,7 @@ const ENDLESS: Duration = Duration::MAX;
 fn calls_of_a_node_accept_an_endless_timeout() {
     with_workers(async |world, _| {
         let node = &world.nodes[0];
-        assert_eq!(node.ready(Until::Members(3), ENDLESS).await, Ok(true));
+        assert!(node.ready(Until::Members(3), ENDLESS).await.unwrap().is_met());
         assert_eq!(world.peer(0, 1).ask(&Item(0), ENDLESS).await, Ok(()));
         assert_eq!(node.loopback().ask_wait(&Item(0), ENDLESS).await.unwrap().await, Ok(()));
         assert!(

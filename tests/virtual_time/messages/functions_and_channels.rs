@@ -137,7 +137,7 @@ mod real_time {
         runtime.block_on(async {
             let a = started(local("a").serve(handler_fn(async |Double(n)| 2 * n))).await;
             let b = started(local("b").seeds(a.view().local().addr)).await;
-            assert_eq!(b.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
+            assert!(b.ready(Until::Members(2), WAIT_LIMIT).await.unwrap().is_met());
             assert_eq!(b.peers()[0].ask(&Double(21), WAIT_LIMIT).await, Ok(42));
         });
     }

@@ -160,13 +160,11 @@ fn steady_local_caller_does_not_prolong_the_leave() {
 }
 
 #[test]
-fn refusal_begins_after_before_leave_and_ends_with_a_join() {
+fn refusal_lasts_during_before_leave_and_ends_with_a_join() {
     with_workers(async |world| {
         world.nodes[1].before_leave(handler_fn(async |_: BeforeLeave| sleep(secs(1)).await));
-        let early = after(ms(900), ask(&world, secs(1)));
-        let late = after(ms(1100), ask(&world, secs(1)));
-        let (early, late, _) = tokio::join!(early, late, world.nodes[1].leave(TIMEOUT));
-        assert_eq!([early, late], [Ok(()), REFUSED]);
+        let (result, _) = tokio::join!(after(ms(100), ask(&world, secs(1))), world.nodes[1].leave(TIMEOUT));
+        assert_eq!(result, REFUSED);
 
         world.join_to(1, 0).await;
         sleep(secs(1)).await;

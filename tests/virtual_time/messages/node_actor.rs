@@ -41,6 +41,7 @@ fn subscription_of_do_send_lasts_and_that_of_send_ends_with_its_guard() {
     paused(async {
         let mut world = World::new(1, Config::lan());
         world.start(3).await;
+        world.all_serve().await;
         let node = world.nodes[0].addr();
         let [(detached, first), (guarded, second)] = [record::<MemberEvent>(), record()];
         node.do_send(Subscribe { to: first.recipient(), replay: Replay::None });
@@ -61,6 +62,7 @@ fn detached_subscription_replaces_only_the_earlier_detached_one_of_its_actor() {
     paused(async {
         let mut world = World::new(1, Config::lan());
         world.start(2).await;
+        world.all_serve().await;
         let node = &world.nodes[0];
         let [(repeated, first), (guarded, second)] = [record::<MemberEvent>(), record()];
         let (node_events, third) = record::<NodeEvent>();

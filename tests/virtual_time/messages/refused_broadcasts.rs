@@ -70,7 +70,7 @@ async fn broadcast(log: Log, number: u64) {
         world.nodes.push(node);
     }
     let sender: &Cluster = &world.nodes[0];
-    assert_eq!(sender.ready(Until::Members(members.len() + 1), TIMEOUT).await, Ok(true));
+    assert!(sender.ready(Until::Members(members.len() + 1), TIMEOUT).await.unwrap().is_met());
     for (i, _) in members.iter().enumerate().filter(|(_, member)| **member == Member::IsBusy) {
         let peer = world.peer(0, i + 1);
         for _ in 0..MANY {

@@ -34,6 +34,7 @@ fn bad_packets_are_logged_once_and_summarized_after_a_minute() {
     Log::of(|log| async move {
         let mut world = World::new(42, Config::lan());
         world.start(1).await;
+        world.all_serve().await;
         log.clear();
         flood(&world, b"GET / HTTP/1.1\r\n\r\n", 10_000).await;
         assert_eq!(world.nodes[0].metrics().dropped["foreign"], 10_000);

@@ -9,12 +9,12 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use actix_memberlist::testing::{Replica, TestCluster};
+use actix_memberlist::testing::Replica;
 use actix_memberlist::{Cluster, ReadinessCheck};
-use memberlist_tests::campaign::{Findings, Rng, Script, by_tier, narrate, pick, seeds, spawn};
+use memberlist_tests::campaign::{Arena, Campaign, Rng, by_tier, narrate, pick, seeds, spawn};
 use memberlist_tests::{faults, secs};
+use rand::RngExt;
 use rand::seq::IndexedRandom;
-use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 
 use super::{Form, Singletons, start_services};
@@ -53,15 +53,15 @@ enum Step {
     Partition(Duration),
 }
 
-struct Campaign {
-    cluster: TestCluster,
+struct Claims {
+    arena: Arena,
+    replica_count: usize,
     /// The candidates of every process that has started, with its node.
     candidates: RefCell<Vec<(Cluster, Rc<Singletons>)>>,
     may_overlap: Cell<bool>,
-    findings: RefCell<Findings>,
 }
 
-impl Campaign {
+impl Claims {
     fn release(self: &Rc<Self>, is_healthy: bool) -> impl AsyncFn(Cluster) + use<> {
         let campaign = self.clone();
         async move |node: Cluster| {
@@ -86,29 +86,27 @@ impl Campaign {
         let holders = self.holders(form);
         narrate(|| format!("{form:?} begins a turn; its holders are {holders:?}"));
 
-        let mut findings = self.findings.borrow_mut();
-        findings.count(format!("turns of {form:?}"), 1);
+        self.arena.count(format!("turns of {form:?}"));
         if holders.len() > 1 && !self.may_overlap.get() {
-            findings.fail(Check::NoOverlap(form), || format!("the holders are {holders:?}"));
+            self.arena.fail(Check::NoOverlap(form), format!("the holders are {holders:?}"));
         }
     }
 
     /// Checks that each singleton has one holder, which is not the `ineligible` replica.
-    fn audit(&self, ineligible: Option<&Replica>) {
-        let mut findings = self.findings.borrow_mut();
+    fn check_holders(&self, ineligible: Option<&Replica>) {
         for form in Form::ALL {
             let holders = self.holders(form);
             if holders.len() != 1 {
-                findings.fail(Check::OneHolder(form), || format!("the holders are {holders:?}"));
+                self.arena.fail(Check::OneHolder(form), format!("the holders are {holders:?}"));
             }
             if ineligible.is_some_and(|replica| holders.contains(&name(replica.node()))) {
-                findings.fail(Check::BestReplica(form), || format!("{holders:?} is ineligible"));
+                self.arena.fail(Check::BestReplica(form), format!("{holders:?} is ineligible"));
             }
         }
     }
 
-    async fn run_step(self: &Rc<Self>, step: Step, victim: Replica) {
-        let cluster = &self.cluster;
+    async fn strike(self: &Rc<Self>, step: Step, victim: Replica) {
+        let cluster = &self.arena.cluster;
         let number = faults::number_of(cluster, &victim);
         match step {
             Step::Deploy => drop(cluster.deploy(&cluster.random_deploy(), self.release(true)).await),
@@ -140,11 +138,11 @@ impl Campaign {
 
     async fn audit_after_move(&self, old_holder: &Replica) {
         sleep(MOVE_TIME).await;
-        self.audit(Some(old_holder));
+        self.check_holders(Some(old_holder));
     }
 
     async fn terminate_beside_broken_replica(self: &Rc<Self>, number: usize) {
-        let cluster = &self.cluster;
+        let cluster = &self.arena.cluster;
         tokio::select! {
             biased;
             () = cluster.start(1, self.release(false)) => unreachable!("the broken replica has become ready"),
@@ -161,7 +159,7 @@ impl Campaign {
     async fn recover_from(&self, fault: impl Future<Output = ()>) {
         self.may_overlap.set(true);
         fault.await;
-        self.cluster.heal();
+        self.arena.cluster.heal();
         sleep(RECOVERY_TIME).await;
         self.may_overlap.set(false);
     }
@@ -171,64 +169,59 @@ fn name(node: &Cluster) -> String {
     node.view().local().name().to_owned()
 }
 
-/// Draws the number of replicas, and the steps.
-fn draw(seed: u64) -> Script<usize, Step> {
-    use Step::{BrokenRelease, Crash, Deploy, Drain, Leave, Partition, Pause, Terminate};
+impl Campaign for Claims {
+    /// The number of replicas.
+    type Plan = usize;
+    type Step = Step;
 
-    let mut rng = Rng::seed_from_u64(seed);
-    let replica_count = rng.random_range(2..=5);
-    let mut draw_step = || {
-        let duration = pick(&mut rng, &[secs(2), secs(15), secs(60)]);
-        let steps = [
-            Deploy,
-            Deploy,
-            Drain,
-            Terminate,
-            Leave,
-            BrokenRelease,
-            Crash,
-            Pause(duration),
-            Partition(duration),
-        ];
-        pick(&mut rng, &steps)
-    };
-    let steps = (0..5).map(|_| draw_step()).collect();
-    Script { seed, plan: replica_count, steps, rng }
-}
+    fn draw(rng: &mut Rng) -> (usize, Vec<Step>) {
+        use Step::*;
 
-async fn run(cluster: TestCluster, script: Script<usize, Step>) -> Findings {
-    let Script { plan: replica_count, steps, mut rng, .. } = script;
-    let campaign = Rc::new(Campaign {
-        cluster: cluster.clone(),
-        candidates: RefCell::default(),
-        may_overlap: Cell::new(false),
-        findings: RefCell::default(),
-    });
-    let settle = async || {
-        cluster.start(replica_count - cluster.replicas().len(), campaign.release(true)).await;
-        sleep(secs(5)).await;
-        campaign.audit(None);
-    };
-
-    settle().await;
-    for step in steps {
-        let holders = Form::ALL.map(|form| campaign.holders(form)).concat();
-        let mut victims = cluster.replicas();
-        victims.retain(|replica| holders.contains(&name(replica.node())));
-        let Some(victim) = victims.choose(&mut rng) else { break };
-
-        narrate(|| format!("{step:?} strikes {}", name(victim.node())));
-        campaign.run_step(step, victim.clone()).await;
-        settle().await;
+        let replica_count = rng.random_range(2..=5);
+        let draw_step = |_| {
+            let time = pick(rng, &[secs(2), secs(15), secs(60)]);
+            pick(
+                rng,
+                &[
+                    Deploy,
+                    Deploy,
+                    Drain,
+                    Terminate,
+                    Leave,
+                    BrokenRelease,
+                    Crash,
+                    Pause(time),
+                    Partition(time),
+                ],
+            )
+        };
+        (replica_count, (0..5).map(draw_step).collect())
     }
-    campaign.findings.take()
+
+    async fn start(arena: Arena, replica_count: usize) -> Rc<Self> {
+        Rc::new(Self { arena, replica_count, candidates: RefCell::default(), may_overlap: Cell::new(false) })
+    }
+
+    async fn run_step(self: &Rc<Self>, step: Step) {
+        let holders = Form::ALL.map(|form| self.holders(form)).concat();
+        let mut victims = self.arena.cluster.replicas();
+        victims.retain(|replica| holders.contains(&name(replica.node())));
+        let victim = victims.choose(&mut *self.arena.rng()).expect("the audit has found holders");
+
+        narrate(|| format!("the victim is {}", name(victim.node())));
+        self.strike(step, victim.clone()).await;
+    }
+
+    async fn audit(self: &Rc<Self>) {
+        let cluster = &self.arena.cluster;
+        cluster.start(self.replica_count - cluster.replicas().len(), self.release(true)).await;
+        sleep(secs(5)).await;
+        self.check_holders(None);
+    }
 }
 
 #[test]
 fn tasks_and_actors_have_one_holder_on_the_best_replica_under_random_deploys_and_faults() {
-    let run_script = |script: Script<usize, Step>| {
-        TestCluster::run(script.seed, async |cluster| run(cluster, script).await)
-    };
-    let totals = seeds(0..by_tier(16, SEEDS, 2000)).run_scripts(draw, run_script);
+    let totals = seeds(0..by_tier(16, SEEDS, 2000)).run_campaign::<Claims>();
     totals.assert_covered(SEEDS, ["turns of Task", "turns of Actor"]);
 }

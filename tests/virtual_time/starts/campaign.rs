@@ -148,7 +148,7 @@ impl Campaign {
         }
 
         let builder = self
-            .builder_from_env(host, defect)
+            .builder_from_env(host)
             .bind_addr(bind_addr)
             .network(self.firewalls.network())
             .resolver(self.dns.resolver(host, defect))
@@ -166,9 +166,8 @@ impl Campaign {
     }
 
     /// Configures a replica as a Helm chart does, which passes unset values as empty variables.
-    fn builder_from_env(&self, host: usize, defect: Option<Defect>) -> ClusterBuilder {
+    fn builder_from_env(&self, host: usize) -> ClusterBuilder {
         let seeds: Option<Vec<_>> = match self.plan.seed_list {
-            _ if defect == Some(Defect::EmptySeeds) => Some(Vec::new()),
             SeedList::Empty => None,
             SeedList::Addresses => Some(self.first_hosts().map(|host| addr(host).ip().to_string()).collect()),
             SeedList::HostNames => Some(self.first_hosts().map(host_name).collect()),

@@ -11,7 +11,6 @@ use rand::seq::SliceRandom;
 use super::campaign::Campaign;
 use super::checks::{Check, Verdict};
 use super::plan::{BadRelease, Defect, Disturbance, DnsOutage, Episode, Restart, SeedList, Start};
-use super::replica::Replica;
 use super::rules::READY_TIMEOUT;
 
 /// Long enough for a search period and for two searches that time out.
@@ -29,7 +28,6 @@ impl Campaign {
             Episode::Restart(restart) => self.restart(restart).await?,
             Episode::PartialReturn(count, start) => self.return_partially(count, start).await?,
             Episode::DnsChange(outage) => self.disturb_dns(outage).await?,
-            Episode::EmptySeeds(count) => self.start_without_seeds(count).await?,
             Episode::HalfConnected(cut) => self.start_half_connected(cut).await?,
             Episode::BadRelease(release) => self.roll_out(release).await?,
         }
@@ -112,23 +110,6 @@ impl Campaign {
     async fn disturb_dns(&mut self, outage: DnsOutage) -> Verdict {
         self.dns.begin(outage);
         self.watch(outage.duration + OBSERVATION_TIME).await
-    }
-
-    /// Checks that the running cluster finds replicas that cannot search for it.
-    async fn start_without_seeds(&mut self, count: usize) -> Verdict {
-        self.count("empty seeds");
-        let hosts = self.new_hosts(count);
-        self.start(&hosts, Some(Defect::EmptySeeds), PLAIN_START).await?;
-
-        let outsider = |campaign: &Self| {
-            let has_joined =
-                |replica: &&Replica| replica.was_ready && campaign.healthy().any(|old| replica.sees(old));
-            let replica = campaign.group(Some(Defect::EmptySeeds)).find(|replica| !has_joined(replica))?;
-            Some(format!("{replica} has not been found"))
-        };
-        self.watch_until(Check::BecomesReady, READY_TIMEOUT, outsider).await?;
-        self.stop_replicas(&hosts, true).await;
-        Ok(())
     }
 
     async fn roll_out(&mut self, release: BadRelease) -> Verdict {

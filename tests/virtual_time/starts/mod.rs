@@ -57,7 +57,6 @@ fn replicas_are_ready_only_in_their_cluster_under_random_starts_and_faults() {
             "scheduled runs",
             "turns of Task",
             "turns of Actor",
-            "empty seeds",
             "refused replicas",
             "undialable replicas",
             "cuts with fencing",

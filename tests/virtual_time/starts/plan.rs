@@ -54,8 +54,6 @@ pub enum Episode {
     PartialReturn(usize, Start),
     DnsChange(DnsOutage),
     BadRelease(BadRelease),
-    /// This number of further replicas starts with an empty `MEMBERLIST_JOIN`.
-    EmptySeeds(usize),
     HalfConnected(Cut),
 }
 
@@ -110,7 +108,6 @@ pub enum Defect {
     NoKey,
     WrongLabel,
     WrongPort,
-    EmptySeeds,
     /// The broken replicas reach only each other.
     Partition,
     Firewall(Blocked),
@@ -206,7 +203,6 @@ impl Plan {
                 1 if self.replicas > 1 => {
                     Episode::PartialReturn(rng.random_range(1..self.replicas), self.draw_start(rng))
                 }
-                8 if self.seed_list == SeedList::Service => Episode::EmptySeeds(rng.random_range(1..=2)),
                 3.. if self.seed_list != SeedList::Empty => Episode::BadRelease(self.draw_bad_release(rng)),
                 _ => Episode::Restart(self.draw_restart(rng, self.replicas)),
             });

@@ -9,14 +9,11 @@ use super::campaign::Campaign;
 use super::plan::{Defect, DnsFault, SeedList};
 use super::replica::Replica;
 
-/// How long replicas search for a running cluster before they found one or give up.
+/// How long replicas search for a running cluster before they found one.
 pub const SEARCH_PERIOD: Duration = secs(15);
 
 /// How long a correct configuration may stay unready after its last replica has started and DNS is correct.
 pub const READY_TIMEOUT: Duration = secs(60);
-
-/// How long a replica with an empty `MEMBERLIST_JOIN` waits to be found.
-const WAIT_WITHOUT_SEEDS: Duration = secs(60);
 
 impl Campaign {
     /// Returns whether the healthy replicas must become ready without an operator.
@@ -40,9 +37,6 @@ impl Campaign {
     /// Returns whether `replica` may now become ready without a peer that was ready before.
     pub fn may_found(&self, replica: &Replica) -> bool {
         let defect = replica.defect;
-        if defect == Some(Defect::EmptySeeds) {
-            return replica.started.elapsed() >= WAIT_WITHOUT_SEEDS;
-        }
         if self.is_misled_by_dns(replica) {
             return true;
         }

@@ -66,11 +66,11 @@ fn subscribe_survives_a_panic() {
         let (events, recorder) = record();
         let _subscription = node.subscribe(recorder.recipient(), Replay::Events).unwrap();
         sleep(secs(1)).await;
-        peer.leave(secs(1)).await.unwrap();
+        peer.set_tag("role", "web").await.unwrap();
         sleep(secs(1)).await;
 
         let kinds: Vec<_> = events.borrow().iter().map(|event| event.kind()).collect();
-        assert_eq!(kinds, ["joined", "joined", "left"]);
+        assert_eq!(kinds, ["joined", "joined", "updated"]);
     });
 }
 

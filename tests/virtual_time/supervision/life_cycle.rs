@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use actix::prelude::*;
+use actix_memberlist::Config;
 use actix_memberlist::supervisor::{Child, Ended, Event, RestartPolicy, Supervisor};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
@@ -66,9 +67,16 @@ enum Step {
     /// Cancels the handles that the first futures of a context have.
     CancelEarlyHandles,
     CancelNewTimer,
+    /// Cancels a future that has finished, and terminates. That makes actix spin if any future remains.
+    Close,
+    CloseInTimer,
+    CloseInWait,
+    Heartbeat,
     Stop,
     Terminate,
 }
+
+const BACKGROUND_STEPS: [Step; 4] = [Step::Notify, Step::Timer, Step::Stream, Step::EndingStream];
 
 #[derive(Message)]
 #[rtype(result = "()")]
@@ -129,6 +137,15 @@ impl Probe {
                 let handle = ctx.run_later(ms(10), |probe, _| probe.note("cancelled"));
                 ctx.cancel_future(handle);
             }
+            Step::Close => {
+                ctx.cancel_future(SpawnHandle::default());
+                ctx.terminate();
+            }
+            Step::CloseInTimer => _ = ctx.run_later(ms(10), |probe, ctx| probe.take(Step::Close, ctx)),
+            Step::CloseInWait => {
+                ctx.wait(sleep(ms(10)).into_actor(self).map(|(), probe, ctx| probe.take(Step::Close, ctx)));
+            }
+            Step::Heartbeat => _ = ctx.run_interval(secs(1), |probe, _| probe.note("beat")),
             Step::Stop => ctx.stop(),
             Step::Terminate => ctx.terminate(),
         }
@@ -297,8 +314,19 @@ fn supervised_actor_makes_the_calls_of_a_plain_actor_in_the_same_order() {
                 let waits = on_message.contains(&Step::Wait) || !flush_time.is_zero();
                 let has_ending_stream =
                     on_start.contains(&Step::EndingStream) || on_message.contains(&Step::EndingStream);
-                if !waits {
-                    assert_eq!(supervised, plain, "{case}");
+                let spawns = |steps: &[Step]| steps.iter().any(|step| BACKGROUND_STEPS.contains(step));
+                if !waits && supervised != plain {
+                    // Only the futures of `started` and of the first message can swap their turns.
+                    assert!(
+                        spawns(on_start) && spawns(on_message),
+                        "{case}: {supervised} instead of {plain}"
+                    );
+                    assert_eq!(
+                        without_background_calls(&supervised),
+                        without_background_calls(&plain),
+                        "{case}"
+                    );
+                    assert!(has_ending_stream || supervised.len() == plain.len(), "{case}");
                 } else if !has_ending_stream {
                     assert_eq!(
                         without_background_calls(&supervised),
@@ -368,6 +396,78 @@ fn handlers_that_wait_do_not_starve_a_timer() {
         sleep(ms(50)).await;
         assert!(bench.script.take_calls().contains("timer(1)"));
     });
+}
+
+#[test]
+fn timer_keeps_firing_behind_a_busy_stream_and_a_busy_mailbox() {
+    for steps in [[Step::SlowStream, Step::Heartbeat], [Step::Heartbeat, Step::SlowStream]] {
+        paused(async {
+            let bench = Bench::started().await;
+            bench.probe.send(Do(steps.to_vec())).await.unwrap();
+            sleep(ms(1500)).await;
+            for _ in 0..5000 {
+                bench.probe.do_send(Do(vec![Step::Note("message"), Step::Wait]));
+            }
+
+            sleep(secs(60)).await;
+            let calls = bench.script.take_calls();
+            assert_eq!(calls.matches("beat").count(), 61, "{steps:?}");
+            assert!(calls.matches("message").count() >= 900, "{steps:?}");
+        });
+    }
+}
+
+#[test]
+fn actor_that_cancels_a_future_and_terminates_stops_wherever_a_plain_actor_does() {
+    let (sender, finished) = std::sync::mpsc::channel();
+    // A failure spins, so the cases run on a thread that the test can abandon.
+    std::thread::spawn(move || {
+        for close in [Step::Close, Step::CloseInTimer, Step::CloseInWait] {
+            for (has_restarted, has_backlog) in [(false, false), (false, true), (true, false), (true, true)] {
+                paused(async {
+                    let bench = Bench::started().await;
+                    if has_restarted {
+                        bench.calls_after_panic().await;
+                    }
+                    bench.probe.do_send(Do(vec![close]));
+                    for _ in 0..u32::from(has_backlog) * 20 {
+                        bench.probe.do_send(note("backlog"));
+                        sleep(ms(1)).await;
+                    }
+                    sleep(secs(1)).await;
+                    assert!(bench.script.take_calls().contains("stopped"), "{close:?}");
+                });
+            }
+        }
+        sender.send(()).unwrap();
+    });
+    finished.recv_timeout(secs(60)).unwrap();
+}
+
+#[test]
+fn instance_that_has_panicked_is_only_dropped_when_the_supervisor_stops() {
+    paused(async {
+        let bench = Bench::new(RestartPolicy { immediate: 0, ..RestartPolicy::default() });
+        bench.probe.send(poison()).await.unwrap_err();
+        bench.supervisor.stop().await;
+        assert_eq!(bench.script.take_calls(), "new(1) started(1) drop(1)");
+    });
+}
+
+#[test]
+fn default_policy_never_gives_up_but_that_of_the_node_does() {
+    let from_file: Config = toml::from_str("[restarts]\nimmediate = 2").unwrap();
+    for (policy, survives) in
+        [(RestartPolicy::default(), true), (Config::lan().restarts, false), (from_file.restarts, false)]
+    {
+        paused(async {
+            let bench = Bench::new(policy);
+            for _ in 0..100 {
+                let _ = bench.probe.send(poison()).await;
+            }
+            assert_eq!(bench.probe.send(note("good")).await.is_ok(), survives);
+        });
+    }
 }
 
 #[test]
@@ -553,7 +653,7 @@ fn child_that_panics_while_its_sibling_stops_is_not_restarted() {
         timeout(secs(5), async { tokio::join!(bench.supervisor.stop(), panic) }).await.unwrap();
 
         assert_eq!(script.take_calls(), "stopping(1) flushed(1) stopping(1) stopped(1) drop(1)");
-        assert_eq!(bench.script.take_calls(), "stopping(1) stopped(1) drop(1)");
+        assert_eq!(bench.script.take_calls(), "drop(1)");
         assert_eq!(bench.restarts.get(), 0);
     });
 }
@@ -590,7 +690,7 @@ fn end_of_a_child_whose_stream_has_ended_is_logged() {
 
 #[test]
 fn siblings_outlive_the_arbiter_of_a_child_only_if_the_policy_never_gives_up() {
-    for (policy, survives) in [(RestartPolicy::forever(), true), (RestartPolicy::default(), false)] {
+    for (policy, survives) in [(RestartPolicy::forever(), true), (RestartPolicy::escalating(), false)] {
         Log::of(async |log| {
             let bench = Bench::new(policy);
             let supervisor = bench.supervisor.clone();

@@ -19,7 +19,7 @@ fn search_for_seeds_continues_after_a_panic() {
         // The join alone would prove nothing, because partition healing also retries known seeds.
         assert!(node.metrics().discoveries > 1);
         let _seed = world.builder(0).start().await.unwrap();
-        assert_eq!(node.ready(Until::Members(2), secs(600)).await, Ok(true));
+        assert!(node.ready(Until::Members(2), secs(600)).await.unwrap().is_met());
         assert_eq!(Restarted(events).names().await, ["seeds"]);
         assert_eq!(node.metrics().restarts["Background"], 1);
         assert_eq!(log.with("background task panicked").len(), 1);

@@ -137,7 +137,7 @@ fn panic_during_a_backlog_loses_only_its_own_message() {
 
 #[test]
 fn supervisor_logs_that_it_gives_up() {
-    for policy in [RestartPolicy::default(), RestartPolicy::never()] {
+    for policy in [RestartPolicy::escalating(), RestartPolicy::never()] {
         Log::of(async |log| {
             let (world, _) = cluster(2).await;
             let supervisor = Supervisor::start(policy, |_| {});

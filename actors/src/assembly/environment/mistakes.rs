@@ -2,7 +2,13 @@
 
 use std::ffi::OsStr;
 
+use memberlist_protocol::internal::closest_name;
+
 pub(super) const PREFIX: &str = "MEMBERLIST_";
+pub(crate) const JOIN: &str = "MEMBERLIST_JOIN";
+
+/// The variables that only the CLI's agent reads. They may be set for a whole machine.
+pub const AGENT_VARIABLES: [&str; 2] = ["MEMBERLIST_CONFIG", "MEMBERLIST_LOG"];
 
 /// The variables of a node, its shutdown, the admin server, the CLI and tests, without their prefix.
 const KNOWN_SUFFIXES: &str = "NAME BIND ADVERTISE JOIN LABEL KEY KEY_FILE KEYRING_FILE REJOIN_FILE PRESET \
@@ -14,6 +20,14 @@ pub fn is_unknown_variable(name: &str, value: &OsStr) -> bool {
     let Some(suffix) = name.strip_prefix(PREFIX) else { return false };
     let is_known = KNOWN_SUFFIXES.split(' ').any(|known| known == suffix);
     !is_known && !is_service_link(name, value)
+}
+
+/// Returns the known variable that resembles `unknown`. Without one, the seeds were probably meant.
+pub(crate) fn intended_variable(unknown: &str) -> String {
+    match closest_name(unknown.trim_start_matches(PREFIX), KNOWN_SUFFIXES.split(' ')) {
+        Some(suffix) => format!("{PREFIX}{suffix}"),
+        None => JOIN.to_owned(),
+    }
 }
 
 /// Returns whether Kubernetes has added the variable for a Service whose name starts with "memberlist".

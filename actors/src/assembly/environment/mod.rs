@@ -19,7 +19,7 @@ use memberlist_protocol::membership::check_name;
 use memberlist_protocol::util::text::Shown;
 use zeroize::Zeroizing;
 
-use self::mistakes::{PREFIX, is_unknown_variable, stray_character};
+use self::mistakes::{AGENT_VARIABLES, JOIN, PREFIX, is_unknown_variable, stray_character};
 use self::written_keys::WrittenKeys;
 use crate::assembly::builder::{ClusterBuilder, MACHINE_LIMIT};
 use crate::runtime::text_file::read_text_file;
@@ -27,7 +27,6 @@ use crate::runtime::text_file::read_text_file;
 const NAME: &str = "MEMBERLIST_NAME";
 const BIND: &str = "MEMBERLIST_BIND";
 const ADVERTISE: &str = "MEMBERLIST_ADVERTISE";
-const JOIN: &str = "MEMBERLIST_JOIN";
 const LABEL: &str = "MEMBERLIST_LABEL";
 const KEY: &str = "MEMBERLIST_KEY";
 const KEY_FILE: &str = "MEMBERLIST_KEY_FILE";
@@ -77,13 +76,12 @@ impl ClusterBuilder {
     /// | `MEMBERLIST_MACHINE` | the name of the [machine](Self::machine), so that backups prefer another machine | none |
     /// | `MEMBERLIST_ACCEPT_UNREADABLE_STATES` | `true` to become ready despite [unreadable states](Self::accept_unreadable_states) | `false` |
     ///
-    /// An empty variable counts as unset, except that an empty key or key file is an error. With an empty
-    /// `MEMBERLIST_JOIN` and no other seeds, a replica that is not on loopback logs a warning. It then stays unready
-    /// until a ready peer finds it, for at most twice the [`discover_interval`](Config::discover_interval).
+    /// An empty variable counts as unset, except that an empty key or key file is an error. A name, label or path is
+    /// rejected if it is enclosed in quotes, or has leading or trailing whitespace. Unknown variables that start with
+    /// `MEMBERLIST_` are logged as warnings.
     ///
-    /// A name, label or path is rejected if it is enclosed in quotes, or has leading or trailing whitespace.
-    /// Unknown variables that start with `MEMBERLIST_` are logged as warnings. That includes the agent's
-    /// variables for its settings file and log level, which do not apply to an application.
+    /// A node without any seeds does not start if `MEMBERLIST_JOIN` is empty and the node is not on loopback, or if an
+    /// unknown variable is set. The variables of the CLI and Kubernetes' service links are exempt.
     ///
     /// ```no_run
     /// use actix_memberlist::ClusterBuilder;
@@ -198,6 +196,9 @@ impl Variables {
         for variable in self.unknown() {
             tracing::warn!(variable, "unknown environment variable is ignored; see ClusterBuilder::from_env");
         }
+        builder.plan.unknown_variable =
+            self.unknown().find(|variable| !AGENT_VARIABLES.contains(variable)).map(str::to_owned);
+
         if self.problems.is_empty() { Ok(builder) } else { Err(EnvError { problems: self.problems }) }
     }
 

@@ -20,7 +20,7 @@ impl GracefulShutdown {
     /// Serves a router of axum 0.8 until the shutdown, and then performs all of its steps, as [`run`](Self::run) does.
     ///
     /// - `/livez` and `/readyz` are answered in front of the router, so its layers do not apply to them. `/readyz`
-    ///   passes while the replica is [ready](Cluster::readiness) and not drained.
+    ///   passes while the replica is [ready](Cluster::readiness).
     /// - Once the shutdown has begun, responses close their connections, so that clients move to other replicas.
     /// - Handlers and layers get the client's address as `ConnectInfo<SocketAddr>`.
     ///
@@ -40,7 +40,7 @@ impl GracefulShutdown {
     ///
     /// # Errors
     /// - [`ShutdownError::Server`] if the address cannot be bound.
-    /// - [`ShutdownError::Stopped`] if the node stopped before it could leave.
+    /// - The other errors of [`run`](Self::run).
     pub async fn serve_axum(
         &self,
         listener: impl Into<HttpListener>,

@@ -26,7 +26,7 @@ pub(super) async fn exit_after_unfinished_startup(cluster: WeakCluster, controls
     let deadline = wait_for_stop_during_startup(&controls).await;
     let Some(cluster) = cluster.upgrade() else { return };
     // Build another handle to the application's shutdown from its controls.
-    let shutdown = GracefulShutdown { controls, deadline, ..GracefulShutdown::new(&cluster) };
+    let shutdown = GracefulShutdown { controls, deadline: Some(deadline), ..GracefulShutdown::new(&cluster) };
 
     // Even a very short deadline must leave time to detect a blocked startup, and then to leave on its behalf.
     let max_wait = deadline.max(2 * BLOCKED_THRESHOLD);

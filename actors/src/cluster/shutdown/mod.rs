@@ -13,7 +13,7 @@ use memberlist_protocol::internal::lock;
 use tokio::sync::oneshot;
 
 use crate::cluster::Cluster;
-use crate::cluster::life::Phase;
+use crate::cluster::life::Stage;
 use crate::cluster::readiness;
 use crate::cluster::shutdown_controls::{Controls, Run, RunGuard};
 use crate::public_types::leave_report::LeaveReport;
@@ -38,6 +38,9 @@ mod variables;
 /// The default time limit for a graceful shutdown. Kubernetes and most other platforms kill a process 30 s
 /// after SIGTERM, so this default leaves a margin of 5 s.
 const DEFAULT_DEADLINE: Duration = Duration::from_secs(25);
+
+/// The default time limit in a plain container, which `docker stop` kills after 10 s.
+const CONTAINER_DEADLINE: Duration = Duration::from_secs(9);
 
 const DEFAULT_DRAIN_DELAY: Duration = Duration::from_secs(3);
 
@@ -80,10 +83,10 @@ const MAX_DEADLINE: Duration = Duration::from_secs(365 * 24 * 3600);
 ///
 /// # Startup
 ///
-/// Create the `GracefulShutdown` right after the node. The replica then counts as starting until
-/// [`run`](Self::run) begins, or until the application calls [`Cluster::readiness`]. A starting replica gets
-/// keyed actors, singletons and jobs only if no other replica can take them, so a release that fails during its startup
-/// loses nothing.
+/// Create the `GracefulShutdown` right after the node. The replica is then [starting](crate::Phase::Starting) and
+/// unready until [`run`](Self::run) begins. A starting replica is on no [`Ring`](crate::Ring), and gets keyed actors,
+/// singletons and jobs only if no other replica can take them. A release that fails during its startup therefore loses
+/// nothing.
 ///
 /// In general, a replica that has found its cluster but is not eligible gets work only while no better replica can take
 /// that work. A drained replica is better than a stopping replica, which is better than a starting replica. If no
@@ -95,10 +98,11 @@ pub struct GracefulShutdown {
     cluster: Cluster,
     /// The state that all clones share with the signal thread.
     controls: Arc<Latest<Controls>>,
-    /// The time limit for the whole shutdown.
-    deadline: Duration,
+    /// `None` for the default.
+    deadline: Option<Duration>,
     /// `None` for the default.
     drain_delay: Option<Duration>,
+    is_in_plain_container: bool,
     /// Keeps the signal-handling thread running. The thread stops when the last clone of this sender is
     /// dropped.
     signal_thread: Option<Arc<oneshot::Sender<()>>>,
@@ -129,6 +133,9 @@ pub enum ShutdownError {
     /// The shutdown began during [`GracefulShutdown::startup`]. The node has left the cluster.
     #[error("the startup was cancelled, because the application was asked to stop")]
     StartupCancelled,
+    /// The node has left, but a handler of [`BeforeLeave`](crate::Cluster::before_leave) has failed. Contains the report.
+    #[error("the node has left, but {} of its handoffs failed; its log has the cause", .0.failed_handoffs)]
+    Handoff(Box<LeaveReport>),
 }
 
 memberlist_protocol::debug_as_display!(ShutdownError);
@@ -144,7 +151,7 @@ impl fmt::Debug for GracefulShutdown {
         let drain_delay = self.drain_delay.unwrap_or(DEFAULT_DRAIN_DELAY);
         f.debug_struct("GracefulShutdown")
             .field("node", &self.cluster)
-            .field("deadline", &self.deadline)
+            .field("deadline", &self.time_limit())
             .field("drain_delay", &drain_delay)
             .finish_non_exhaustive()
     }
@@ -181,6 +188,7 @@ impl GracefulShutdown {
             return Ok(shutdown);
         }
 
+        shutdown.is_in_plain_container = variables::is_in_plain_container();
         shutdown.drain_delay = variables::duration(variables::DRAIN_DELAY)?;
         if let Some(deadline) = variables::duration(variables::DEADLINE)? {
             shutdown = shutdown.deadline(deadline);
@@ -193,7 +201,7 @@ impl GracefulShutdown {
 
     /// Creates a shutdown that ignores signals, and waits for [`begin`](Self::begin).
     pub fn manual(cluster: &Cluster) -> Self {
-        cluster.node().life.advance(Phase::Starting);
+        cluster.node().life.advance(Stage::Starting);
         Self::new(cluster)
     }
 
@@ -201,18 +209,28 @@ impl GracefulShutdown {
         Self {
             cluster: cluster.clone(),
             controls: Arc::new(Latest::new(Controls::default())),
-            deadline: DEFAULT_DEADLINE,
+            deadline: None,
             drain_delay: None,
+            is_in_plain_container: false,
             signal_thread: None,
         }
     }
 
     /// Sets the maximum time from the termination signal until the node has stopped. The default is 25 s.
     ///
+    /// With [`on_signal`](Self::on_signal), the default is 9 s in a Docker or Podman container that has neither an
+    /// explicit drain delay nor the variables of Kubernetes, ECS, Nomad or Fly.io.
+    ///
     /// Keep the deadline a few seconds below the platform's kill timeout, such as
     /// `terminationGracePeriodSeconds`.
     pub fn deadline(self, deadline: Duration) -> Self {
-        Self { deadline: deadline.min(MAX_DEADLINE), ..self }
+        Self { deadline: Some(deadline.min(MAX_DEADLINE)), ..self }
+    }
+
+    /// Returns the configured or default deadline. A user who has set a drain delay has a platform that allows for it.
+    fn time_limit(&self) -> Duration {
+        let is_killed_early = self.is_in_plain_container && self.drain_delay.is_none();
+        self.deadline.unwrap_or(if is_killed_early { CONTAINER_DEADLINE } else { DEFAULT_DEADLINE })
     }
 
     /// Sets how long the server keeps serving after the termination signal. The default is 3 s.
@@ -237,7 +255,7 @@ impl GracefulShutdown {
     /// Returns a future that completes when the shutdown begins, or once this `GracefulShutdown` and all its clones
     /// have been dropped. Use it to stop taking new work, such as messages from a queue.
     pub fn begun(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
-        self.until(Phase::Draining)
+        self.until(Stage::Draining)
     }
 
     /// Returns a future that completes when a WebSocket or an event stream should be closed. Call this once for each
@@ -267,7 +285,7 @@ impl GracefulShutdown {
     /// must stop accepting connections. It also completes once this `GracefulShutdown` and all its clones
     /// have been dropped.
     pub fn stop_serving(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
-        self.until(Phase::Closing)
+        self.until(Stage::Closing)
     }
 
     /// Runs the server until the shutdown begins, performs all shutdown steps, and stops the node. If the
@@ -288,6 +306,7 @@ impl GracefulShutdown {
     /// # Errors
     /// - [`ShutdownError::Server`] if the server failed.
     /// - [`ShutdownError::Stopped`] if the node stopped before it could leave.
+    /// - [`ShutdownError::Handoff`] if a handler of `BeforeLeave` failed.
     pub async fn run(
         &self,
         server: impl IntoFuture<Output = io::Result<()>>,
@@ -314,14 +333,14 @@ impl GracefulShutdown {
         let _ = closing.until(|is_closing| *is_closing).await;
     }
 
-    /// Waits until the replica reaches `phase`, or until all clones of this shutdown have been dropped.
-    fn until(&self, phase: Phase) -> impl Future<Output = ()> + Send + 'static + use<> {
+    /// Waits until the replica reaches `stage`, or until all clones of this shutdown have been dropped.
+    fn until(&self, stage: Stage) -> impl Future<Output = ()> + Send + 'static + use<> {
         let mut life = self.cluster.node().life.follow();
         let mut controls = self.controls.follow();
         async move {
             tokio::select! {
                 biased;
-                _ = life.until(|life| life.phase >= phase) => {}
+                _ = life.until(|life| life.stage >= stage) => {}
                 // This condition never holds, so the wait ends only when the controls are dropped.
                 _ = controls.until(|_| false) => {}
             }

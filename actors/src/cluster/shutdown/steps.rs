@@ -12,7 +12,7 @@ use tokio::time::{sleep, sleep_until, timeout};
 
 use super::system_stop::{DeferredStop, warn_if_system_has_stopped};
 use super::{DEFAULT_DRAIN_DELAY, GracefulShutdown, ShutdownError, begin};
-use crate::cluster::life::Phase;
+use crate::cluster::life::Stage;
 use crate::cluster::shutdown_controls::Run;
 use crate::public_types::Stopped;
 use crate::public_types::leave_report::LeaveReport;
@@ -62,7 +62,7 @@ impl GracefulShutdown {
 
     /// Lets the services plan their handoff, which begins before the leave.
     pub(super) fn publish_deadline(&self) {
-        self.cluster.node().life.modify(|life| life.shutdown_deadline = Some(self.deadline));
+        self.cluster.node().life.modify(|life| life.shutdown_deadline = Some(self.time_limit()));
     }
 
     /// Leaves the cluster, passes the report to the operators' commands that wait for it, and stops the node.
@@ -83,7 +83,11 @@ impl GracefulShutdown {
         self.wait_for_commands().await;
 
         self.cluster.shutdown().await;
-        report.ok_or(ShutdownError::Stopped)
+        match report {
+            Some(report) if report.failed_handoffs > 0 => Err(ShutdownError::Handoff(Box::new(report))),
+            Some(report) => Ok(report),
+            None => Err(ShutdownError::Stopped),
+        }
     }
 
     /// Gives the operators' commands time to respond with the report of the leave.
@@ -123,7 +127,7 @@ impl GracefulShutdown {
 
         // Entering `Closing` completes `stop_serving`, which tells the server to stop.
         *system_stop = DeferredStop::for_server::<S>();
-        self.cluster.node().life.advance(Phase::Closing);
+        self.cluster.node().life.advance(Stage::Closing);
         let server_stopped = async {
             match system_stop {
                 Some(system_stop) => system_stop.finish(server).await,
@@ -163,7 +167,7 @@ impl GracefulShutdown {
         let default = if stops_alone { Duration::ZERO } else { DEFAULT_DRAIN_DELAY };
         let requested = self.drain_delay.unwrap_or(default);
 
-        let drain_delay = requested.min(self.deadline / 2);
+        let drain_delay = requested.min(self.time_limit() / 2);
         if drain_delay < requested {
             tracing::warn!(?drain_delay, "drain delay reduced to half of the shutdown deadline");
         }
@@ -174,11 +178,11 @@ impl GracefulShutdown {
     async fn requests_timeout(&self, began_at: Instant) {
         // The server gets half of the time that actually remains, and the rest is for the leave. If the signal
         // arrived during startup, much more than the drain delay may have passed.
-        let max_wait = time_until(began_at + self.deadline) / 2;
+        let max_wait = time_until(began_at + self.time_limit()) / 2;
 
         // Both timers start now. Ctrl-C ends the maximum wait early, but not the minimum wait. That minimum shrinks
         // with a very short deadline.
-        let min_wait = MIN_REQUESTS_TIMEOUT.min(self.deadline / 8);
+        let min_wait = MIN_REQUESTS_TIMEOUT.min(self.time_limit() / 8);
         let min_wait_over = sleep(min_wait);
         let _ = timeout(max_wait, self.hurried_logging_slow_server()).await;
         min_wait_over.await;
@@ -198,11 +202,11 @@ impl GracefulShutdown {
     async fn leave(&self) -> Result<LeaveReport, Stopped> {
         // The shutdown has usually begun already, unless the server has exited by itself.
         let began_at = begin(&self.cluster);
-        let deadline = began_at + self.deadline;
+        let deadline = began_at + self.time_limit();
 
         // Allow some time to leave even if the deadline has passed, because leaving late is better than not
         // leaving.
-        let min_timeout = HURRIED_LEAVE_TIMEOUT.min(self.deadline / 4);
+        let min_timeout = HURRIED_LEAVE_TIMEOUT.min(self.time_limit() / 4);
 
         let full_timeout = time_until(deadline).max(min_timeout);
         tokio::select! {

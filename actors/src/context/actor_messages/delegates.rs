@@ -8,6 +8,7 @@ use memberlist_protocol::membership::table::Change;
 use memberlist_protocol::membership::{Name, NodeId, View};
 use memberlist_protocol::wire::message::{Receipt, UserBroadcast};
 
+use crate::context::state_holders::StateHolders;
 use crate::messaging::handlers::HandlerRegistration;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::{Admit, Export, MemberEvent, Merge};
@@ -44,6 +45,8 @@ pub(crate) struct SharedStateRegistration {
     pub(crate) key: &'static str,
     /// The message type of the state, or `None` if the application encodes the state itself.
     pub(crate) state_type: Option<MessageType>,
+    /// `None` for a state of the library, which has its own handoff.
+    pub(crate) holders: Option<Arc<StateHolders>>,
     /// Asked for the current state when a peer needs it.
     pub(crate) export: Recipient<Export>,
     /// The peers' copies of the state, which wait to be merged.
@@ -56,9 +59,12 @@ pub(crate) struct SharedStateRegistration {
 }
 
 impl Drop for SharedStateRegistration {
-    /// Ends the background task that waits for peers' copies of this shared state.
+    /// Ends the background task and the readiness check that wait for peers' copies of this shared state.
     fn drop(&mut self) {
         self.merges.close();
+        if let Some(holders) = &self.holders {
+            holders.is_searched.store(true, std::sync::atomic::Ordering::Relaxed);
+        }
     }
 }
 
@@ -84,6 +90,9 @@ messages! {
     /// Delivers the shared states received from a peer, so that the application can merge them. Sent by a
     /// task that handles a push/pull stream.
     "merge_shared" MergeShared { from: NodeId, joining: bool, shared: Bytes },
+    /// Hands the application's shared states to their holders, and responds with the keys of those that are lost. Sent by
+    /// a leave.
+    "hand_over_states" HandOverStates { deadline: std::time::Instant, responder: ResponseSender<Vec<String>> },
     /// Registers an application actor whose state is shared with peers. Sent by the `Cluster` handle.
     "share" Share(SharedStateRegistration),
     /// Registers a subscriber to membership events. Sent by the `Cluster` handle.

@@ -60,6 +60,8 @@ messages! {
     /// Changes this node's tags, metadata or address. Sent by the `Cluster` handle, or by the task that
     /// watches for address changes.
     "update" Update { update: Box<OwnUpdate>, responder: ResponseSender<Result<(), UpdateError>> },
+    /// Publishes the phase that the node's intake reports, and then responds.
+    "phase" PublishPhase { responder: ResponseSender<()> },
     /// Marks a dead member as having left the cluster. Sent by the `Cluster` handle.
     "force_leave" ForceLeave { name: Box<str>, responder: ResponseSender<Result<(), UpdateError>> },
     /// If this node has left the cluster, makes the node an active member again under a new instance ID. Sent

@@ -38,9 +38,7 @@ impl AttemptsState {
             Decision::Found(_) if view.alive_count() > 1 => JoinHealth::Healthy,
             Decision::Found(_) if self.history.was_joined => self.health_of_last_member(core, view),
             // A lone node that relies on its rejoin file may be cut off, so it is diagnosed like a searching node.
-            Decision::Found(Basis::RejoinFile) | Decision::Searching | Decision::GaveUp => {
-                self.health_of_search(core)
-            }
+            Decision::Found(Basis::RejoinFile) | Decision::Searching => self.health_of_search(core),
             // The node has never joined a peer, and is a cluster of its own.
             Decision::Found(_) => JoinHealth::Healthy,
             Decision::Refused => self.health_of_refused_node(view),

@@ -1,8 +1,5 @@
 //! Collects the results of join attempts for the [decision](super::decision) whether the node has found its cluster.
 //!
-//! A *probe* in this file is a check of the node's readiness, such as a request for `/readyz`. `cluster::readiness`
-//! defines the term "work".
-//!
 //! Searches and the reports of peers update the [`Knowledge`]. The latest search of each source is kept. The decision
 //! is derived from the knowledge whenever it is read, in [`Attempts::lock_and_decide`]. Once the node has joined a peer
 //! of its cluster, the decision is final.
@@ -35,13 +32,8 @@ mod reporting;
 /// The time after which a replica that is not ready logs the reason.
 pub(crate) const SLOW_START_THRESHOLD: Duration = Duration::from_secs(5);
 
-/// How long the startup waits for a group that has no claim to found the cluster. This is shorter than the search
-/// period, so that the application's server can receive a readiness probe before the node gives up and takes work.
+/// How long the opening of a shared value waits for a group that has no claim to found the cluster.
 const UNDECIDED_GROUP_TIME: Duration = Duration::from_secs(10);
-
-/// How long the application's startup counts as a reason for which no probe has arrived. The limit ends a startup that
-/// itself waits for work.
-const MAX_STARTUP_TIME: Duration = Duration::from_secs(120);
 
 /// The origin of a join. Each seed source is identified by its index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -92,10 +84,8 @@ struct AttemptsState {
     claiming_since: Option<Instant>,
     /// The time at which the node found its cluster.
     found_at: Option<Instant>,
-    /// The decision at the time when the application or its platform first checked the readiness.
-    decision_at_first_probe: Option<Decision>,
-    /// The end of the application's startup, or its limit while it runs. No probe can arrive before this time.
-    startup_end: Option<Instant>,
+    /// Whether the node was serving when the application called `join`. It keeps its work if that call fails.
+    was_serving_before_join: bool,
     absent_seeds: AbsentSeeds,
     history: JoinHistory,
 }
@@ -172,50 +162,36 @@ impl Attempts {
         }
     }
 
-    /// Records that the application or its platform checks the readiness.
-    pub(crate) fn note_readiness_check(&self) {
+    /// Records that a replica calls `join` while it is serving.
+    pub(crate) fn note_join_while_serving(&self) {
         let mut state = self.lock_and_decide();
-        if state.decision_at_first_probe.is_none() {
-            state.decision_at_first_probe = Some(state.decision);
+        state.was_serving_before_join |= state.decision.is_found();
+    }
+
+    /// Returns whether the application's startup may run, because it would reach every running member.
+    pub(crate) fn allows_startup(&self, uptime: Duration) -> bool {
+        let state = self.lock_and_decide();
+        // A node without seeds has no search to wait for. Its startup may be about to repeat a failed `join`.
+        if !state.is_searching() {
+            return true;
         }
+
+        // A first lookup often fails, and a network policy may refuse the first connections to the replicas that DNS lists.
+        let doubts_dns = state.seed_results().any(|result| result.may_lag) && !state.knowledge.is_only_seed();
+        let is_doubtful = doubts_dns || state.listed_addrs().is_empty();
+        state.knowledge.shows_no_other_node() && (!is_doubtful || uptime >= SEARCH_PERIOD)
     }
 
-    /// Records that the application's startup has begun. A node that already works without its cluster keeps that work.
-    pub(crate) fn note_startup_begun(&self) {
-        let mut state = self.lock_and_decide();
-        if state.decision != Decision::GaveUp {
-            state.startup_end = Some(now() + MAX_STARTUP_TIME);
-        }
-    }
-
-    pub(crate) fn note_startup_ended(&self) {
-        if let Some(startup_end) = &mut lock(&self.state).startup_end {
-            *startup_end = now().min(*startup_end);
-        }
-    }
-
-    pub(crate) fn is_probed(&self) -> bool {
-        lock(&self.state).decision_at_first_probe.is_some()
-    }
-
-    /// Returns whether the node must not host keyed actors or run singletons and jobs, because a probe waits for it to
-    /// find its cluster. `has_pending_checks` is true if the node's other readiness checks block such work.
+    /// Returns whether the node must not host keyed actors or run singletons and jobs, because it has not found its
+    /// cluster. `has_pending_checks` is true if the node's readiness checks block such work.
     pub(crate) fn is_barred_from_work(&self, has_pending_checks: bool) -> bool {
         let state = self.lock_and_decide();
-        // A node that was never probed is barred only until its platform has had the time to probe it.
-        let expects_probe = state.startup_end.is_some_and(|startup_end| now() < startup_end + SEARCH_PERIOD);
-        if state.decision_at_first_probe.is_none() && !expects_probe {
-            return false;
-        }
-
         match state.decision {
             // A node that relies on its rejoin file may be cut off. Until it joins a peer, it works only if its other
             // checks pass, such as those of its shared values.
             Decision::Found(Basis::RejoinFile) => has_pending_checks && !state.history.was_joined,
             Decision::Found(_) => false,
-            // The node has not found its cluster, which bars it. The exception is a node without seeds that was ready
-            // at the first probe, and has lost that decision through a failed explicit join. It keeps its work.
-            _ => !state.decision_at_first_probe.is_some_and(Decision::is_found),
+            Decision::Searching | Decision::Refused => !state.was_serving_before_join,
         }
     }
 
@@ -230,16 +206,6 @@ impl Attempts {
         state.knowledge.seed_list != SeedList::MayLag
             && state.knowledge.is_only_seed()
             && !state.history.was_joined
-    }
-
-    /// Declares that the seeds are missing, probably by mistake. Running peers get `wait` to find the node.
-    pub(crate) fn expect_peers_within(&self, wait: Duration) {
-        lock(&self.state).knowledge.wait_without_seeds = Some(wait);
-    }
-
-    /// Returns whether [`expect_peers_within`](Self::expect_peers_within) has declared that the seeds are missing.
-    pub(crate) fn lacks_seeds(&self) -> bool {
-        lock(&self.state).knowledge.wait_without_seeds.is_some()
     }
 
     /// Returns true if any seed source is configured. A rejoin file that lists members is also a seed source.
@@ -291,10 +257,9 @@ impl Attempts {
             return pause;
         }
 
-        // A group with a claim waits for that claim to take effect. Any other group waits to give up.
+        // A group with a claim waits for that claim to take effect. Any other group may rely on its rejoin file.
         let Some(period_start) = state.claiming_since.or(state.searching_since) else { return pause };
-        let period = state.knowledge.wait_for_peers().unwrap_or(SEARCH_PERIOD);
-        let period_end = period_start + period;
+        let period_end = period_start + SEARCH_PERIOD;
         if now() >= period_end {
             return pause;
         }
@@ -321,9 +286,7 @@ impl AttemptsState {
     fn is_founding(&self) -> bool {
         let has_most_seeds =
             self.knowledge.founding_claim().is_some_and(|claim| claim.basis == Basis::MostSeeds);
-        has_most_seeds
-            && self.claiming_since.is_some()
-            && matches!(self.decision, Decision::Searching | Decision::GaveUp)
+        has_most_seeds && self.claiming_since.is_some() && self.decision == Decision::Searching
     }
 
     /// Measures how long the node has searched, and decides again. Does nothing once the node has joined.
@@ -332,8 +295,8 @@ impl AttemptsState {
             return;
         }
 
-        // Time spent refused does not count towards giving up. Otherwise, one incomplete lookup that hides the refusal
-        // would make the node give up immediately.
+        // Time spent refused does not count. Otherwise, one incomplete lookup that hides the refusal would make the node
+        // rely on its rejoin file immediately.
         if self.decision == Decision::Refused {
             self.searching_since = Some(now());
         }
@@ -350,8 +313,8 @@ impl AttemptsState {
         }
     }
 
-    /// Returns the time until which the search counts towards giving up, which is usually now. The count stops at the
-    /// start of a claim, and at the start of a search with a failed lookup. A node therefore does not give up while it
+    /// Returns the time until which the search counts, which is usually now. The count stops at the start of a claim,
+    /// and at the start of a search with a failed lookup. A node therefore does not rely on its rejoin file while it
     /// waits to found the cluster, or before it has repeated that lookup.
     fn end_of_counted_search(&self) -> Instant {
         if let Some(claiming_since) = self.claiming_since

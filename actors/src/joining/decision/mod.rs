@@ -16,8 +16,8 @@ use std::time::Duration;
 #[cfg(test)]
 mod tests;
 
-/// How long a node searches before it founds a cluster on uncertain evidence, or gives up. The period exceeds the
-/// longest pause between two searches, so nodes that start together find each other first.
+/// How long a node searches before it founds a cluster on uncertain evidence. The period exceeds the longest
+/// pause between two searches, so nodes that start together find each other first.
 pub(crate) const SEARCH_PERIOD: Duration = Duration::from_secs(15);
 
 /// Whether a node has found its cluster.
@@ -30,9 +30,6 @@ pub enum Decision {
     Refused,
     /// The node may become ready.
     Found(Basis),
-    /// The node is unready, but takes work, because no other node may be running. It keeps searching. A node whose
-    /// readiness is being checked never gives up.
-    GaveUp,
 }
 
 /// The reason why a node counts as having found its cluster.
@@ -126,8 +123,6 @@ pub(crate) struct Knowledge {
     /// Whether a peer is still to report.
     pub(crate) awaits_report: bool,
     pub(crate) is_bootstrapped: bool,
-    /// How long running peers may need to find this node, if `MEMBERLIST_JOIN` is set but empty.
-    pub(crate) wait_without_seeds: Option<Duration>,
     /// The length of the search, without the time for which the group has had its [claim](Self::founding_claim).
     pub(crate) searched_for: Duration,
     /// The time for which the searches have confirmed the group's claim.
@@ -143,7 +138,7 @@ pub(crate) fn decide(previous: Decision, knowledge: &Knowledge) -> Decision {
             _ => previous,
         },
         // `NoSeeds` is not final, because the application may still call `join`.
-        Decision::Found(Basis::NoSeeds) | Decision::Searching | Decision::Refused | Decision::GaveUp => {
+        Decision::Found(Basis::NoSeeds) | Decision::Searching | Decision::Refused => {
             evaluate(knowledge).unwrap_or(previous)
         }
         // Any other basis is final, because a broken replica among the seeds must not make the healthy ones unready.
@@ -190,26 +185,17 @@ fn evaluate(knowledge: &Knowledge) -> Option<Decision> {
         return Some(Decision::Found(claim.basis));
     }
 
-    // The search lasts for `SEARCH_PERIOD`, and beyond that while a seed hangs up, because that seed may belong to the
-    // running cluster. Afterwards, a node with members in its rejoin file counts as having found the cluster. Any other
-    // node gives up.
-    if knowledge.searched_for < SEARCH_PERIOD || knowledge.has_contact(Contact::HangsUp) {
-        Some(Decision::Searching)
-    } else if knowledge.former_members.is_empty() {
-        Some(Decision::GaveUp)
-    } else {
-        Some(Decision::Found(Basis::RejoinFile))
-    }
+    // After `SEARCH_PERIOD`, a node with members in its rejoin file counts as having found the cluster. That excludes
+    // a node whose seed hangs up, because that seed may belong to the running cluster.
+    let relies_on_rejoin_file = knowledge.searched_for >= SEARCH_PERIOD
+        && !knowledge.former_members.is_empty()
+        && !knowledge.has_contact(Contact::HangsUp);
+    Some(if relies_on_rejoin_file { Decision::Found(Basis::RejoinFile) } else { Decision::Searching })
 }
 
 impl Decision {
     pub(crate) fn is_found(self) -> bool {
         matches!(self, Self::Found(_))
-    }
-
-    /// Returns whether the node may host keyed actors, and run singletons and jobs.
-    pub fn allows_work(self) -> bool {
-        matches!(self, Self::Found(_) | Self::GaveUp)
     }
 }
 
@@ -243,8 +229,7 @@ impl Knowledge {
             // The claim is immediate only if the list is complete, and the majority needs no one-way peers. A node that
             // cannot dial its peers may be the broken one, so it lets them found the cluster first.
             let is_certain = self.seed_list == SeedList::Exact && reached * 2 > total;
-            let default_wait = if is_certain { Duration::ZERO } else { SEARCH_PERIOD };
-            let wait = self.wait_for_peers().unwrap_or(default_wait);
+            let wait = if is_certain { Duration::ZERO } else { SEARCH_PERIOD };
             return Some(FoundingClaim { basis: Basis::MostSeeds, wait });
         }
 
@@ -273,9 +258,13 @@ impl Knowledge {
         SeedCounts { total, reached, held: reached + count(Contact::OneWay), gone: count(Contact::Gone) }
     }
 
-    /// Returns how long the node waits to be found, if it has neither seeds nor a rejoin file to search with.
-    pub(crate) fn wait_for_peers(&self) -> Option<Duration> {
-        if self.former_members.is_empty() { self.wait_without_seeds } else { None }
+    /// Returns whether the searches suggest that no other node runs.
+    pub(crate) fn shows_no_other_node(&self) -> bool {
+        let is_absent =
+            |contact: &Contact| matches!(contact, Contact::Own | Contact::Gone | Contact::Unresolved);
+        !self.has_untried_source
+            && self.peers.is_empty()
+            && self.seeds.iter().chain(&self.former_members).all(is_absent)
     }
 
     /// Returns whether peers have failed to dial this node. A firewall may admit the other new nodes but not the

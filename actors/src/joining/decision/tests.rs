@@ -74,13 +74,13 @@ fn cases() -> Vec<Case> {
         always(explicit_join(&[]), Found(NoSeeds)),
         always(explicit_join(&[Admits, Refuses]), Found(NoSeeds)),
         always(explicit_join(&[Refuses]), Refused),
-        later(explicit_join(&[Own, Gone]), GaveUp),
+        always(explicit_join(&[Own, Gone]), Searching),
         // A majority of the seeds.
         always(fixed(&[Own]), Found(MostSeeds)),
         always(fixed(&[Admits]), Found(MostSeeds)),
         always(fixed(&[Own, Admits, Silent]), Found(MostSeeds)),
         always(fixed(&[Own, Admits, HangsUp]), Found(MostSeeds)),
-        later(fixed(&[Own, Admits, Silent, Silent]), GaveUp),
+        always(fixed(&[Own, Admits, Silent, Silent]), Searching),
         later(fixed(&[Own, OneWay, Silent]), Found(MostSeeds)),
         later(dns(&[]), Found(MostSeeds)),
         later(dns(&[Own]), Found(MostSeeds)),
@@ -88,9 +88,9 @@ fn cases() -> Vec<Case> {
         // The other seeds are gone.
         later(fixed(&[Own, Gone]), Found(OthersGone)),
         later(dns(&[Own, Admits, Gone, Gone, Gone]), Found(OthersGone)),
-        later(fixed(&[Own, Gone, Silent]), GaveUp),
-        later(dns(&[Own, Unresolved]), GaveUp),
-        later(dns(&[Gone]), GaveUp),
+        always(fixed(&[Own, Gone, Silent]), Searching),
+        always(dns(&[Own, Unresolved]), Searching),
+        always(dns(&[Gone]), Searching),
         always(fixed(&[Own, HangsUp]), Searching),
         // A rejoin file.
         always(fixed(&[]).file(&[Admits, Silent]), Found(MostSeeds)),
@@ -148,7 +148,7 @@ fn better_basis_replaces_the_rejoin_file() {
 
 #[test]
 fn decision_stays_while_a_report_is_due() {
-    for previous in [Searching, Refused, GaveUp] {
+    for previous in [Searching, Refused] {
         assert_eq!(decide(previous, &fixed(&[Own, Admits]).awaiting()), previous);
     }
 }

@@ -437,11 +437,6 @@ fn log_failed_join(node: &JoiningContext, source: &RunningSource, error: &JoinEr
     const MESSAGE: &str = "failed to join any seed of the source; will retry";
     let is_source_empty = *error == JoinError::NoSeeds;
     let health = node.attempts.health(&node.core, &node.core.view());
-    // The node has already logged at startup that its seeds are missing.
-    if is_source_empty && node.attempts.lacks_seeds() {
-        return;
-    }
-
     let subject = source.log_subject();
     let source = &source.name;
     let error = logs::text(error);

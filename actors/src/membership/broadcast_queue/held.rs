@@ -1,4 +1,4 @@
-//! Holds the application's broadcasts until the node has its first peer, as HashiCorp's memberlist does.
+//! Holds the application's broadcasts until the node has its first peer, for at most `link_window`.
 //!
 //! Callers do not wait for that peer, because the only replica of a service may never get one. They are told of
 //! success in the next gossip round at the latest.
@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::mem;
 use std::sync::Arc;
+use std::time::Instant;
 
 use memberlist_protocol::config::Config;
 use memberlist_protocol::membership::View;
@@ -15,11 +16,12 @@ use super::BroadcastQueue;
 use crate::context::actor_messages::{BroadcastRequest, WhenAlone};
 use crate::messaging::broadcasts::is_gossiped;
 use crate::public_types::{Cause, NotSent};
+use crate::runtime::now;
 
 #[derive(Default)]
 pub(super) struct HeldBroadcasts {
-    /// Oldest first.
-    requests: VecDeque<BroadcastRequest>,
+    /// Each request with the time of its arrival, oldest first.
+    requests: VecDeque<(BroadcastRequest, Instant)>,
     /// The total size of the requests.
     bytes: usize,
     /// The number of evicted broadcasts. They are reported only when there is a peer that has missed them.
@@ -39,14 +41,14 @@ impl HeldBroadcasts {
             return;
         }
         self.has_waiting_callers = false;
-        for request in &mut self.requests {
+        for (request, _) in &mut self.requests {
             report(request, Ok(()));
         }
     }
 
     /// Removes the broadcast `name`, because a newer broadcast replaces it.
     fn invalidate(&mut self, name: &str) {
-        let position = self.requests.iter().position(|held| held.name.as_deref() == Some(name));
+        let position = self.requests.iter().position(|(held, _)| held.name.as_deref() == Some(name));
         if let Some(position) = position {
             self.remove(position, NotSent::Never(Cause::Invalidated));
         }
@@ -62,7 +64,7 @@ impl HeldBroadcasts {
         }
 
         self.bytes += size(&request);
-        self.requests.push_back(request);
+        self.requests.push_back((request, now()));
         self.has_waiting_callers = true;
 
         while self.requests.len() > config.max_user_broadcasts || self.bytes > config.max_user_broadcast_bytes
@@ -72,9 +74,17 @@ impl HeldBroadcasts {
         }
     }
 
+    /// Evicts the broadcasts that are too old for a new peer, which would take them for news.
+    fn expire(&mut self, config: &Config) {
+        while self.requests.front().is_some_and(|(_, held_at)| now() - *held_at > config.link_window) {
+            self.remove(0, NotSent::Never(Cause::Expired));
+            self.pruned += 1;
+        }
+    }
+
     /// Removes a broadcast, and reports `reason` to its caller.
     fn remove(&mut self, position: usize, reason: NotSent) {
-        if let Some(mut request) = self.requests.remove(position) {
+        if let Some((mut request, _)) = self.requests.remove(position) {
             self.bytes -= size(&request);
             report(&mut request, Err(reason));
         }
@@ -119,11 +129,12 @@ impl BroadcastQueue {
         if !has_held_any || !has_peer(&self.node.core.view.borrow()) {
             return;
         }
-        let held = mem::take(&mut state.held);
+        let mut held = mem::take(&mut state.held);
         drop(state);
 
+        held.expire(&self.node.core.config);
         self.count_pruned(held.pruned);
-        for mut request in held.requests {
+        for (mut request, _) in held.requests {
             // The node may be a new instance by now, and receivers discard old numbers as duplicates.
             request.message.origin = self.node.core.view.borrow().local().id.clone();
             request.message.id = self.node.core.next_id();

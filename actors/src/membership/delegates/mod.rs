@@ -28,6 +28,7 @@ use crate::runtime::{
 use crate::supervisor::Child;
 
 mod admission;
+mod holder_search;
 mod registrations;
 mod requests;
 pub(crate) mod shared_states;
@@ -50,8 +51,7 @@ pub(crate) struct DelegatesState {
     pending_admissions: Rc<()>,
     /// The application's actors whose states are exchanged in every push/pull.
     shared_states: Vec<SharedStateRegistration>,
-    /// Whether the application registered a shared state after the node joined. If so, a push/pull is needed
-    /// to fetch the peers' copies of that state.
+    /// Whether a shared state was registered since the last catch-up, which fetches the peers' copies.
     needs_catch_up: bool,
     /// The membership view as of the last event that was published to subscribers.
     view: View,
@@ -121,6 +121,7 @@ impl Delegates {
             ToDelegates::Admit { request, asker } => self.request_admission(request, asker),
             ToDelegates::Export { joining, responder } => self.export_states(joining, responder),
             ToDelegates::MergeShared { from, joining, shared } => self.merge_states(&from, joining, shared),
+            ToDelegates::HandOverStates { deadline, responder } => self.hand_over_states(deadline, responder),
             ToDelegates::Share(registration) => self.add_shared_state(registration),
             ToDelegates::Subscribe(subscription) => self.subscribe(subscription),
             ToDelegates::Serve(registration) => self.node.local_messaging.register(registration),

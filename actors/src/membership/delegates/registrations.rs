@@ -44,6 +44,7 @@ fn is_from_application(message: &ToDelegates) -> bool {
         | ToDelegates::Deliver { .. }
         | ToDelegates::Admit { .. }
         | ToDelegates::Export { .. }
+        | ToDelegates::HandOverStates { .. }
         | ToDelegates::MergeShared { .. } => false,
     }
 }

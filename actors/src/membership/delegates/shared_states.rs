@@ -17,7 +17,6 @@ use memberlist_protocol::wire::{WireError, shared_state};
 use super::{Delegates, requests};
 use crate::context::NodeShared;
 use crate::context::actor_messages::SharedStateRegistration;
-use crate::joining::push_pull_now::push_pull_now;
 use crate::membership::context::MembershipContext;
 use crate::metrics::DropReason;
 use crate::public_types::{Export, Merge, NodeEvent};
@@ -43,15 +42,15 @@ struct ReceivedStates {
 }
 
 impl Delegates {
-    /// Registers an application actor whose state is shared with peers. If the node already has peers, also requests
-    /// a [catch-up](Self::catch_up_on_shared_states).
+    /// Registers an application actor whose state is shared with peers. Also requests a
+    /// [catch-up](Self::catch_up_on_shared_states).
     pub(super) fn add_shared_state(&self, mut registration: SharedStateRegistration) {
         let pump = registration.pump.take();
 
         let mut state = self.state.borrow_mut();
         state.shared_states.push(registration);
         self.node.shared_state_count.store(state.shared_states.len(), Relaxed);
-        state.needs_catch_up = state.view.alive_count() > 1;
+        state.needs_catch_up = true;
         drop(state);
 
         if let Some(pump) = pump {
@@ -68,16 +67,6 @@ impl Delegates {
         if registrations.iter().any(|registration| registration.key == key) {
             registrations.retain(|registration| registration.key != key);
             tracing::info!(key, "replacing the actor that previously shared this state");
-        }
-    }
-
-    /// Fetches the peers' copies of any shared states that were registered after the node joined. To do so,
-    /// this starts one push/pull, which covers all states registered since the last call.
-    pub(super) fn catch_up_on_shared_states(&self) {
-        let needs_catch_up = mem::take(&mut self.state.borrow_mut().needs_catch_up);
-        if needs_catch_up {
-            let shared = self.node.shared.clone();
-            self.node.local.spawn("states", async move { push_pull_now(&shared).await });
         }
     }
 
@@ -117,6 +106,7 @@ impl Delegates {
         let registrations = &self.state.borrow().shared_states;
         if !self.node.core.config.wire.has_keyed_states() {
             if let Some(registration) = registrations.first() {
+                self.note_holder(registration, from);
                 self.queue_merge(registration, from, is_join, encoded);
             }
             return;
@@ -142,9 +132,18 @@ impl Delegates {
                 Some((_, schema)) => self.check_schema(registration, from, schema),
                 None => true,
             };
+            self.note_holder(registration, from);
             if is_compatible {
                 self.queue_merge(registration, from, is_join, bytes);
             }
+        }
+    }
+
+    fn note_holder(&self, registration: &SharedStateRegistration, from: &NodeId) {
+        if let Some(holders) = &registration.holders {
+            // The actor of a typed state corrects this record once it has decoded the copy.
+            let is_readable = registration.state_type.is_none();
+            holders.note(from, is_readable, &self.node.core.view.borrow());
         }
     }
 
@@ -186,7 +185,11 @@ impl Delegates {
 }
 
 /// Asks all exporters concurrently. Omits the states that are empty, or whose actors do not respond.
-async fn collect_states(core: &Core, exporters: Vec<Exporter>, is_join: bool) -> Vec<ExportedState> {
+pub(super) async fn collect_states(
+    core: &Core,
+    exporters: Vec<Exporter>,
+    is_join: bool,
+) -> Vec<ExportedState> {
     let requests = exporters.into_iter().map(|(key, recipient)| async move {
         let description = format_args!("Export of {key:?}");
         let response = requests::ask(core, description, &recipient, Export { joining: is_join }).await;

@@ -158,6 +158,10 @@ impl NodeState {
                 let result = self.update_own_record(*update, now);
                 let _ = responder.send(result);
             }
+            ToState::PublishPhase { responder } => {
+                self.publish_phase(now);
+                let _ = responder.send(());
+            }
             ToState::ForceLeave { name, responder } => {
                 let result = self.force_leave(&name, now);
                 let _ = responder.send(result);
@@ -538,6 +542,8 @@ impl Actor for NodeState {
         if !is_state_measured {
             self.measure_own_state();
         }
+        // A panic may have lost the message that announces a new phase.
+        self.publish_phase(now());
         self.set_timer(now());
 
         let inbox = self.node.shared.mailboxes.state.clone();

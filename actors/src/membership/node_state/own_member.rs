@@ -47,6 +47,14 @@ impl NodeState {
         Ok(())
     }
 
+    pub(super) fn publish_phase(&self, now: Instant) {
+        let phase = self.node.core.intake.phase();
+        if let Ok(decision) = self.decide(|members, rng| members.enter_phase(phase, rng)) {
+            self.carry_out(decision, now);
+        }
+        self.publish();
+    }
+
     /// Checks that new tags and metadata fit into this node's record. `None` stands for the current value.
     fn check_record_size(&self, tags: Option<&Tags>, meta: Option<&Bytes>) -> Result<(), UpdateError> {
         let state = self.state.borrow();
@@ -171,7 +179,7 @@ impl NodeState {
         }
 
         // Publish immediately, because all later messages must carry the new instance ID.
-        self.publish();
+        self.publish_phase(now);
         self.node.messaging.links.set_leaving(false);
         self.node.core.intake.set_left(false);
     }

@@ -50,14 +50,14 @@ pub(crate) type FindMember = dyn Fn(&str) -> Option<Arc<Member>> + Send + Sync +
 /// let start = |name: &str| Cluster::builder(name).config(config()).bind_addr("127.0.0.1:0").start();
 /// let (a, b) = (start("a").await?, start("b").await?);
 /// b.join(&[&a.view().local().addr.to_string()]).await?;
-/// a.ready(Until::Members(2), Duration::from_secs(5)).await?;
+/// assert!(a.ready(Until::Members(2), Duration::from_secs(5)).await?.is_met());
 ///
 /// a.faults().cut("b")?; // `&b`, its id or its address would also work
 /// while a.view().get("b").unwrap().state != MemberState::Dead {
 ///     tokio::time::sleep(Duration::from_millis(50)).await;
 /// }
 /// a.faults().heal("b")?;
-/// assert!(a.ready(Until::Members(2), Duration::from_secs(60)).await?);
+/// assert!(a.ready(Until::Members(2), Duration::from_secs(60)).await?.is_met());
 ///
 /// // Drop 10 % of the datagrams from b, and delay the rest.
 /// a.faults().from(&b)?.loss(0.1).delay(Duration::from_millis(20)..Duration::from_millis(50));

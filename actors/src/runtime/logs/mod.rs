@@ -501,6 +501,9 @@ pub(crate) fn difference(before: &Member, after: &Member) -> impl Display {
         let keys = changed_tag_keys(before, after);
         parts.push(format!("tags {}", names(&keys)));
     }
+    if before.phase() != after.phase() {
+        parts.push(format!("phase {}", after.phase()));
+    }
     if before.versions != after.versions {
         parts.push("versions".to_owned());
     }

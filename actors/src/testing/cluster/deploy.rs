@@ -34,6 +34,8 @@ pub struct Deploy {
     /// Whether to roll the deploy back after half of the replicas (rounded up) have been replaced. Default:
     /// false.
     pub rollback_halfway: bool,
+    /// A tag and its value, such as a role. The deploy then replaces only the replicas that have it. Default: none.
+    pub only_tagged: Option<(String, String)>,
 }
 
 impl Default for Deploy {
@@ -46,6 +48,7 @@ impl Default for Deploy {
             single_seed: false,
             startup_fault: None,
             rollback_halfway: false,
+            only_tagged: None,
         }
     }
 }
@@ -99,7 +102,7 @@ impl TestCluster {
     /// replica that was stopped.
     ///
     /// # Panics
-    /// Panics if the batch size is 0, or under the same conditions as [`start`](Self::start).
+    /// Panics if the batch size is 0, if no replica has the selected tag, or under the same conditions as [`start`](Self::start).
     pub async fn deploy<T: 'static>(
         &self,
         deploy: &Deploy,
@@ -112,6 +115,10 @@ impl TestCluster {
     async fn deploy_erased(&self, deploy: &Deploy, app: Application) -> Vec<LeaveReport> {
         assert!(deploy.batch_size > 0, "the batch size of a deploy must be at least 1");
         let mut old_replicas = self.replicas();
+        if let Some((tag, value)) = &deploy.only_tagged {
+            old_replicas.retain(|replica| replica.node().view().local().tags().get(tag) == Some(value));
+            assert!(!old_replicas.is_empty(), "no replica has the tag {tag}={value}");
+        }
         if deploy.rollback_halfway {
             old_replicas.truncate(old_replicas.len().div_ceil(2));
         }
@@ -207,6 +214,7 @@ impl TestCluster {
             single_seed: one_in(rng, 3),
             startup_fault: choose(rng, &[None, None, Some(StartupFault::Dial), Some(StartupFault::Lookup)]),
             rollback_halfway: one_in(rng, 5),
+            only_tagged: None,
         }
     }
 }

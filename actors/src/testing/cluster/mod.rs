@@ -213,7 +213,7 @@ impl TestCluster {
     /// Starts `count` more replicas concurrently, and waits until they are ready. A replica is ready when all
     /// of these conditions hold:
     ///
-    /// - `app` has returned.
+    /// - `app` has returned, which ends the [startup](crate::GracefulShutdown#startup).
     /// - The node has joined the cluster.
     /// - The node's [readiness checks](Cluster::add_readiness_check) have passed.
     ///

@@ -13,6 +13,8 @@ use tokio::time::{sleep, timeout};
 
 use super::environment::{Dns, Identity, WallClock};
 use super::tasks::TaskSet;
+use crate::cluster::life::Stage;
+use crate::cluster::readiness::readiness_despite_drain;
 use crate::cluster::shutdown::simulated;
 use crate::{Cluster, LeaveReport};
 
@@ -105,6 +107,8 @@ impl Replica {
     pub(super) async fn run_startup(&self) -> bool {
         let startup = (self.0.application)(self.0.node.clone());
         let Some(output) = self.0.tasks.run(startup).await.flatten() else { return false };
+        // A test's application need not call `GracefulShutdown::run`.
+        self.0.node.node().life.advance(Stage::Started);
         self.0.output.set(output).is_ok()
     }
 
@@ -137,10 +141,12 @@ impl Replica {
     /// hold:
     ///
     /// - The application's startup function has returned.
-    /// - The node is [ready](Cluster::readiness).
+    /// - The node is [ready](Cluster::readiness), or only drained.
     /// - The replica is not being stopped.
     pub fn is_ready(&self) -> bool {
-        self.0.output.get().is_some() && !self.0.is_ending.get() && self.0.node.readiness().is_ready()
+        self.0.output.get().is_some()
+            && !self.0.is_ending.get()
+            && readiness_despite_drain(&self.0.node).is_ready()
     }
 
     /// Returns a clone of the application's return value.
@@ -234,7 +240,7 @@ impl Replica {
 /// Waits until the node is ready or has stopped. Panics after [`STARTUP_TIMEOUT`].
 pub(super) async fn wait_until_ready(node: &Cluster) {
     let probe = async {
-        while node.is_running() && !node.readiness().is_ready() {
+        while node.is_running() && !readiness_despite_drain(node).is_ready() {
             sleep(READINESS_PROBE_INTERVAL).await;
         }
     };

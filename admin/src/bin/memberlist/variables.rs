@@ -3,11 +3,8 @@
 use std::env::{var, var_os, vars_os};
 use std::ffi::OsStr;
 
-use actix_memberlist::internal::{is_unknown_variable, stray_character};
+use actix_memberlist::internal::{AGENT_VARIABLES, is_unknown_variable, stray_character};
 use clap::Arg;
-
-/// The variables that only the agent reads, and that the library therefore considers unknown.
-const AGENT_ONLY: [&str; 2] = ["MEMBERLIST_CONFIG", "MEMBERLIST_LOG"];
 
 /// An empty label is valid, and an empty key must not turn encryption off.
 const MEANINGFUL_IF_EMPTY: [&str; 3] = ["MEMBERLIST_LABEL", "MEMBERLIST_KEY", "MEMBERLIST_KEY_FILE"];
@@ -38,7 +35,7 @@ pub(crate) fn ignore_if_empty(option: Arg) -> Arg {
 pub(crate) fn warn_about_mistakes() {
     for (name, value) in vars_os() {
         let variable = &*name.to_string_lossy();
-        if is_unknown_variable(variable, &value) && !AGENT_ONLY.contains(&variable) {
+        if is_unknown_variable(variable, &value) && !AGENT_VARIABLES.contains(&variable) {
             tracing::warn!(
                 variable,
                 "unknown environment variable is ignored; see `memberlist agent --help`"

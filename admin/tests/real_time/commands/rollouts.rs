@@ -28,7 +28,7 @@ fn members_shows_the_version_of_each_member() {
             peer.join(&[&node.view().local().addr.to_string()]).await.unwrap();
             peers.push(peer);
         }
-        assert_eq!(node.ready(Until::Members(3), WAIT_LIMIT).await, Ok(true));
+        assert!(node.ready(Until::Members(3), WAIT_LIMIT).await.unwrap().is_met());
         // Only `b` has admin routes, and can report its version.
         let admin = Admin::new(&peers[0]).unwrap();
         (node, (peers, admin))
@@ -51,7 +51,7 @@ fn hashicorp_protocol_versions_are_not_shown_as_wire_versions() {
         let node = builder("a").start().await.unwrap();
         let peer = builder("b").start().await.unwrap();
         node.join(&[&peer.view().local().addr.to_string()]).await.unwrap();
-        assert_eq!(node.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
+        assert!(node.ready(Until::Members(2), WAIT_LIMIT).await.unwrap().is_met());
         (node, peer)
     });
     let printed = command(addr, TOKEN, &["--json", "members"]).1;

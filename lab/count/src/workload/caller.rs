@@ -37,7 +37,7 @@ const SETTLING_TIME: Duration = Duration::from_secs(1);
 /// Makes the calls of `operation`, and returns when all processes have written their profiles.
 pub(crate) async fn run(operation: Operation, seeds: Vec<SocketAddr>) -> Result<(), Error> {
     let node = node(operation, CALLER)?.seeds(seeds).start().await?;
-    node.ready(Until::Members(operation.roles().len()), TIMEOUT).await?;
+    assert!(node.ready(Until::Members(operation.roles().len()), TIMEOUT).await?.is_met());
     let handler = node.peers().into_iter().find(|peer| peer.name() == HANDLER);
     let caller = Caller { operation, handler: handler.ok_or("the handler is not a member")?, node };
 

@@ -76,7 +76,7 @@ pub(crate) async fn run(options: &Options) -> Result<(), Error> {
     let builder = options.access.apply_credentials(builder);
     let node = builder.serve_bytes(Listener(Rc::clone(&heard)).start().recipient()).start().await?;
     node.join(&[&seed]).await?;
-    if !node.ready(Until::Members(options.members), TIMEOUT).await? {
+    if !node.ready(Until::Members(options.members), TIMEOUT).await?.is_met() {
         return Err(format!("the node knows only {} members", node.view().alive_count()).into());
     }
     println!("{}", start.elapsed().as_secs_f64() * 1000.0);

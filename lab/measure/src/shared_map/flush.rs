@@ -18,7 +18,7 @@ pub(crate) const HOLDER_WORKLOAD: &str = "map_holder";
 const PROCESSES: usize = 3;
 
 async fn open(node: &Cluster) -> Result<SharedMap<u64, String>, Error> {
-    node.ready(Until::Members(PROCESSES), TIMEOUT).await?;
+    assert!(node.ready(Until::Members(PROCESSES), TIMEOUT).await?.is_met());
     Ok(node.shared_map_with(NAME, MapOptions::new().ttl(Duration::from_secs(1800))).await?)
 }
 

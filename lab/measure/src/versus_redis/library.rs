@@ -94,7 +94,7 @@ impl Library {
         })
         .await?;
         let node = builder("client", key.map(str::parse).transpose()?).seeds(addr).start().await?;
-        node.ready(Until::Members(2), TIMEOUT).await?;
+        assert!(node.ready(Until::Members(2), TIMEOUT).await?.is_met());
         let services = Services::start(&node).await?;
         services.ready().await?;
         let (counters, events) = (services.keys("counters"), services.topic("events"));

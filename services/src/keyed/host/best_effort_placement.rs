@@ -75,7 +75,7 @@ impl Host {
             }
         }
 
-        // An existing offer skips `by_view.may_offer`, unless a readiness probe waits for the node to find its cluster.
+        // An existing offer skips `by_view.may_offer`, unless the node must give up its work.
         let keeps_offer = had_offer && !(by_view.is_detached && is_barred_from_work(node));
         if keeps_offer || by_view.may_offer(node, &self.settings.name, &self.hosts, now) {
             self.offer_if_allowed(NO_LEASE);

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use actix::prelude::*;
 use actix_memberlist::Cluster;
-use actix_memberlist::internal::{Decision, is_barred_from_work, is_probed, join_decision};
+use actix_memberlist::internal::is_barred_from_work;
 
 use super::{Host, PlacementSource};
 use crate::keyed::clock;
@@ -18,7 +18,7 @@ use crate::keyed::handoff::leaving::Leaving;
 use crate::keyed::handoff::messages::Release;
 use crate::keyed::reporting::loss::Loss;
 use crate::placement::hashing::HostId;
-use crate::placement::offers::{Hosting, Hosts};
+use crate::placement::offers::Hosts;
 use crate::placement::versions::Placement;
 
 impl Host {
@@ -71,24 +71,10 @@ impl Host {
         });
     }
 
-    /// Returns whether the node's join has progressed far enough for this host to make an offer. Warns if the
-    /// cluster has refused the node.
+    /// Returns whether the node's join has progressed far enough for this host to make an offer.
     fn check_joined(&mut self, node: &Cluster) -> bool {
         let PlacementSource::Lease(by_lease) = &mut self.source else { return false };
-
-        // A singleton waits for the join, and so do keyed actors if the node's readiness is being checked.
-        let waits_for_join = self.settings.hosting == Hosting::Singleton || is_probed(node);
-        if waits_for_join {
-            return self.leaving.is_some() || by_lease.join_gate.is_open(node, &self.settings.name);
-        }
-
-        // A running node may have the same name. This host would then treat that node's slots as abandoned.
-        if join_decision(node) == Decision::Refused {
-            let message = "not hosting keyed actors while the cluster refuses this node or cannot reach it";
-            self.reporter.borrow_mut().warn_unjoined(message, &node.join_state());
-            return false;
-        }
-        true
+        self.leaving.is_some() || by_lease.join_gate.is_open(node, &self.settings.name)
     }
 
     /// Notifies the hosts that were still unknown when this host changed the host list. They may have read the

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use actix::prelude::*;
-use actix_memberlist::internal::{Eligibility, spawn};
+use actix_memberlist::internal::{Eligibility, LibraryHandlers, spawn};
 use actix_memberlist::{Cluster, Stopped, Subscription};
 use crossbeam_utils::atomic::AtomicCell;
 use tokio::sync::watch;
@@ -221,7 +221,7 @@ impl Host {
         let mut handlers = Vec::new();
         let install_handlers = |node: &Cluster, registration_number| {
             if settings.on_leave == OnLeave::HandOver {
-                node.before_leave(address.clone().recipient());
+                LibraryHandlers(node).before_leave(address.clone().recipient());
             }
             handlers = Self::serve(node, registration_number, address, &settings.request_types)?;
             Ok(None)

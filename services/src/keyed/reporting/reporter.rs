@@ -6,8 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use actix_memberlist::discover::JoinState;
-use actix_memberlist::internal::{LogCause, LogLimiter, SortedMap, keyed_metrics, lock, stops_alone};
+use actix_memberlist::internal::{LogLimiter, SortedMap, keyed_metrics, lock, stops_alone};
 use actix_memberlist::metrics::KeyedMetrics;
 use actix_memberlist::{Cluster, WeakCluster};
 
@@ -81,18 +80,6 @@ impl Reporter {
     pub(crate) fn warn(&mut self, message: &'static str, cause: &dyn Display) {
         if self.warnings.allow(message, clock::now()).is_some() {
             tracing::warn!(node = %self.node_name, name = &*self.name, "{message}: {cause}");
-        }
-    }
-
-    /// Logs a consequence of a failed join, which `doctor` does not report a second time.
-    pub(crate) fn warn_unjoined(&mut self, message: &'static str, state: &JoinState) {
-        if self.warnings.allow(message, clock::now()).is_some() {
-            tracing::warn!(
-                name: LogCause::Joining.event_name(),
-                node = %self.node_name,
-                name = &*self.name,
-                "{message}: {state}"
-            );
         }
     }
 

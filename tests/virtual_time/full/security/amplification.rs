@@ -92,7 +92,7 @@ fn node_sends_an_unknown_peer_no_more_bytes_than_it_received() {
             let peer = start(&world, &"p".repeat(200), "10.0.0.2:7946", &label, silent()).await;
             peer.join(&["10.0.0.1:7946"]).await.expect("the join should succeed");
             for node in [&here, &peer] {
-                assert_eq!(node.ready(Until::Members(2), secs(5)).await, Ok(true));
+                assert!(node.ready(Until::Members(2), secs(5)).await.unwrap().is_met());
                 node.set_meta(vec![7; 400].into()).await.expect("the value should be within the size limit");
                 node.set_ping_payload(vec![7; Ack::MAX_PAYLOAD].into())
                     .expect("the value should be within the size limit");

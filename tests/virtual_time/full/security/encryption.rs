@@ -38,6 +38,7 @@ fn an_encrypted_cluster_forms_and_none_of_its_traffic_is_readable() {
 fn a_node_with_another_key_or_label_is_refused_and_both_sides_can_read_why() {
     Log::of(|log| async move {
         let world = sealed(2, 3).await;
+        world.all_serve().await;
         let before = world.nodes[0].view().rev();
         let plain = |i: usize| world.builder(i).plaintext();
         let cases: [(ClusterBuilder, Refusal, &str); 4] = [

@@ -263,6 +263,7 @@ impl Intruder {
             world.add(with_key(&world, index, 1).label("town")).await;
         }
         world.meet().await;
+        world.all_serve().await;
 
         let address = SocketAddr::from(([10, 9, 9, 9], 1));
         let endpoint = world.network.bind(address).await.unwrap();

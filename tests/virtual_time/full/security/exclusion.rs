@@ -251,6 +251,7 @@ fn rotation_loses_no_request_and_causes_no_suspicion() {
     for tcp_only in [false, true] {
         paused(async {
             let world = start(Config::lan(), tcp_only).await;
+            world.all_serve().await;
             serve(&world.nodes[1], 1, &Arrivals::default());
             let peer = world.peer(0, 1);
             let requests = async {

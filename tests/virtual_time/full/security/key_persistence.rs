@@ -272,7 +272,7 @@ fn rotation_stops_at_a_dead_member_that_its_leader_never_met() {
         let late =
             cluster.world.builder(4).key(key(1)).label("old").start().await.expect("the node should start");
         late.join(&["10.0.0.2"]).await.expect("the join should succeed");
-        assert_eq!(late.ready(Until::Members(4), WAIT_LIMIT).await, Ok(true));
+        assert!(late.ready(Until::Members(4), WAIT_LIMIT).await.unwrap().is_met());
         sleep(WAIT_LIMIT).await;
         assert!(late.view().get("n003").is_none(), "the late node should not know the dead member");
         let ring = late.keyring().expect("the node should have a keyring");
@@ -310,7 +310,7 @@ fn force_leave_works_for_a_member_that_the_node_never_met() {
         let late =
             cluster.world.builder(4).key(key(1)).label("old").start().await.expect("the node should start");
         late.join(&["10.0.0.1"]).await.expect("the join should succeed");
-        assert_eq!(late.ready(Until::Members(4), WAIT_LIMIT).await, Ok(true));
+        assert!(late.ready(Until::Members(4), WAIT_LIMIT).await.unwrap().is_met());
         assert_eq!(late.force_leave("n009").await, Err(UpdateError::Unknown));
         let ring = late.keyring().expect("the node should have a keyring");
         late.force_leave("n003").await.expect("the peers know the member");
@@ -335,7 +335,7 @@ fn rotation_stops_at_a_member_that_did_not_return_from_a_power_cut() {
             cluster.start(i, |builder| builder).await;
         }
         let leader = cluster.world.nodes[0].clone();
-        assert_eq!(leader.ready(Until::Members(3), WAIT_LIMIT).await, Ok(true));
+        assert!(leader.ready(Until::Members(3), WAIT_LIMIT).await.unwrap().is_met());
         let report = cluster.rotate(0, 2, secs(3)).await.expect_err("a member may return");
         assert_eq!((report.step, report.failed.keys().collect()), ("nothing", vec![&id]), "{report}");
         leader.force_leave("n003").await.expect("the node remembers the member");

@@ -238,7 +238,7 @@ impl LoadScenario {
         scenario.join_first_node().await;
 
         for (index, node) in scenario.world.nodes.iter().enumerate() {
-            assert_eq!(node.ready(Until::Members(NODES), ROTATION_TIMEOUT).await, Ok(true));
+            assert!(node.ready(Until::Members(NODES), ROTATION_TIMEOUT).await.unwrap().is_met());
             if index < STEADY {
                 scenario.watch_for_false_accusations(index);
             }

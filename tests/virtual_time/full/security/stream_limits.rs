@@ -66,7 +66,7 @@ fn sixty_nodes_behind_one_address_all_join_at_once() {
             joined.expect("the first join attempt should succeed");
         }
         assert!(start.elapsed() < secs(2), "{:?}", start.elapsed());
-        assert_eq!(world.nodes[0].ready(Until::Members(61), secs(5)).await, Ok(true));
+        assert!(world.nodes[0].ready(Until::Members(61), secs(5)).await.unwrap().is_met());
         assert_eq!(world.nodes[0].metrics().dropped["too_many_streams_of_source"], 0);
     });
 }

@@ -131,6 +131,7 @@ fn node_without_a_valid_certificate_is_refused_and_both_sides_log_why() {
     Log::of(|log| async move {
         let (ours, theirs) = (Authority::new(), Authority::new());
         let world = cluster(2, &ours, 2).await;
+        world.all_serve().await;
         let before = world.nodes[0].view().rev();
         for (i, Outsider { case, tls, rejected_by }) in outsiders(&ours, &theirs).into_iter().enumerate() {
             let stranger = world.builder(i + 2).tls(tls).start().await.expect("the node should start");

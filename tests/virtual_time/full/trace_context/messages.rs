@@ -378,7 +378,7 @@ mod real_time {
             };
             let b = builder("b").serve(TracedAddr::start(Worker).recipient::<Probe>()).start().await.unwrap();
             let a = builder("a").seeds(b.view().local().addr).start().await.unwrap();
-            assert_eq!(a.ready(Until::Members(2), TIMEOUT).await, Ok(true));
+            assert!(a.ready(Until::Members(2), TIMEOUT).await.unwrap().is_met());
             check_concurrent_requests(&peer(&a, &b)).await;
             tokio::join!(a.shutdown(), b.shutdown());
         });

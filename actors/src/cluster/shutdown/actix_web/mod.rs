@@ -29,7 +29,7 @@ impl GracefulShutdown {
     /// does. `app` is the closure that you would pass to `HttpServer::new`.
     ///
     /// - `/livez` and `/readyz` are answered in front of the application, so its middleware does not apply to them.
-    ///   `/readyz` passes while the replica is [ready](crate::Cluster::readiness) and not drained.
+    ///   `/readyz` passes while the replica is [ready](crate::Cluster::readiness).
     /// - Once the shutdown has begun, responses close their connections, so that clients move to other replicas.
     /// - The actix system keeps running, with the singletons and actors on its arbiters.
     ///
@@ -50,7 +50,7 @@ impl GracefulShutdown {
     ///
     /// # Errors
     /// - [`ShutdownError::Server`] if the address cannot be bound, or the server fails.
-    /// - [`ShutdownError::Stopped`] if the node stopped before it could leave.
+    /// - The other errors of [`run`](Self::run).
     pub async fn serve_actix<F, I, S, B>(
         &self,
         listener: impl Into<HttpListener>,
@@ -90,7 +90,7 @@ impl GracefulShutdown {
 
         // The server's own timeout must not expire first, because the shutdown limits the open requests itself, and
         // reports those that it abandons.
-        server.disable_signals().shutdown_timeout(self.deadline.as_secs() + 1)
+        server.disable_signals().shutdown_timeout(self.time_limit().as_secs() + 1)
     }
 
     /// Does the same as [`serve_actix`](Self::serve_actix) for servers from [`actix_server`](Self::actix_server).
@@ -118,7 +118,7 @@ impl GracefulShutdown {
     ///
     /// # Errors
     /// - [`ShutdownError::Server`] if a server fails.
-    /// - [`ShutdownError::Stopped`] if the node stopped before it could leave.
+    /// - The other errors of [`run`](Self::run).
     pub async fn serve_actix_servers(
         &self,
         servers: impl IntoIterator<Item = Server>,

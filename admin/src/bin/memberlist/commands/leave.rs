@@ -23,6 +23,9 @@ fn describe(response: &Value) -> String {
     if response["requests_abandoned"] == true {
         lines.push("warning: the server's open requests did not finish in time".to_owned());
     }
+    if let Some(count @ 1..) = response["failed_handoffs"].as_u64() {
+        lines.push(format!("warning: actors that have failed to hand off their work: {count}"));
+    }
     if let Some(count @ 1..) = response["lost_states"].as_u64() {
         lines.push(format!("warning: keyed states that no replica has taken over: {count}"));
     }
@@ -39,10 +42,13 @@ mod tests {
 
     #[test]
     fn each_loss_gets_a_warning() {
-        let response = json!({ "announced": true, "requests_abandoned": true, "lost_states": 1, "lost_maps": ["flags"] });
+        let response = json!({
+            "announced": true, "requests_abandoned": true, "failed_handoffs": 2, "lost_states": 1, "lost_maps": ["flags"]
+        });
         let expected = [
             "left",
             "warning: the server's open requests did not finish in time",
+            "warning: actors that have failed to hand off their work: 2",
             "warning: keyed states that no replica has taken over: 1",
             "warning: maps that no replica has taken over: flags",
         ];
