@@ -9,17 +9,18 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::{Stream, StreamExt, stream};
 use memberlist_protocol::membership::{Member, Phase};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout_at};
 
-use super::Delegates;
-use super::shared_states::collect_states;
+use super::{Delegates, requests};
 use crate::context::NodeShared;
 use crate::context::actor_messages::ToDelegates;
 use crate::context::state_holders::{StateHolders, phase_of};
 use crate::joining::push_pull_now::{choose_partners, push_pull_now, push_pull_with};
 use crate::membership::context::MembershipContext;
+use crate::public_types::Export;
 use crate::runtime::{ResponseSender, join_all, now};
 
 /// The number of members after which a search gives up.
@@ -28,17 +29,10 @@ const MAX_PARTNERS: usize = 128;
 /// A member that seems to be starting may be serving by now. In a first start, however, all members are starting.
 const MAX_STARTING_PARTNERS: usize = 6;
 
-/// The number of concurrent exchanges, so that an unresponsive member does not hold up the others.
-const BATCH_SIZE: usize = 3;
+/// More than one, so that an unresponsive member does not hold up the search.
+const CONCURRENT_EXCHANGES: usize = 3;
 
 const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// A state that a leaving node has yet to hand over.
-struct Pending {
-    key: &'static str,
-    bytes: Bytes,
-    holders: Arc<StateHolders>,
-}
 
 impl Delegates {
     /// Fetches the peers' copies of the shared states that were registered since the last call.
@@ -50,117 +44,100 @@ impl Delegates {
 
         let holders = state.shared_states.iter().filter_map(|registration| registration.holders.clone());
         let unsearched: Vec<_> = holders.filter(|holders| !holders.is_searched.load(Relaxed)).collect();
-        let has_peers = state.view.alive_count() > 1;
         let node = self.node.clone();
         self.node.local.spawn("states", async move {
-            // A node without peers gets the states when it joins. Either exchange usually finds a holder.
-            if has_peers {
+            if unsearched.is_empty() {
                 push_pull_now(&node.shared).await;
-            }
-            if !unsearched.is_empty() {
-                fetch_from_holders(&node, &unsearched).await;
+            } else {
+                fetch(&node, &unsearched).await;
             }
         });
     }
 
     pub(super) fn hand_over_states(&self, deadline: Instant, responder: ResponseSender<Vec<String>>) {
-        let registrations = &self.state.borrow().shared_states;
-        let exports = registrations.iter().filter_map(|registration| {
-            Some((registration.key, registration.export.clone(), registration.holders.clone()?))
-        });
-        let exports: Vec<_> = exports.collect();
-
-        let node = self.node.clone();
-        self.node.local.spawn("states", async move {
-            let exporters = exports.iter().map(|(key, export, _)| (*key, export.clone())).collect();
-            let is_join = false;
-            let states = collect_states(&node.core, exporters, is_join).await;
-            let mut pending = Vec::new();
-            for (key, _, holders) in exports {
-                // An empty state has nothing to lose.
-                if let Some((_, bytes)) = states.iter().find(|(exported, _)| *exported == key) {
-                    pending.push(Pending { key, bytes: bytes.clone(), holders });
+        let mut handoffs = Vec::new();
+        for registration in &self.state.borrow().shared_states {
+            let Some(holders) = registration.holders.clone().filter(|_| registration.export.connected())
+            else {
+                continue;
+            };
+            let node = self.node.shared.clone();
+            let key = registration.key;
+            let actor = registration.export.clone();
+            handoffs.push(async move {
+                let handoff = async {
+                    let state = requests::ask(&node.core, format_args!("Export of {key:?}"), &actor, Export { joining: false }).await?;
+                    // An empty state has nothing to lose.
+                    if state.is_empty() { Some(()) } else { hand_over(&node, &holders, state, deadline).await }
+                };
+                if let Ok(Some(())) = timeout_at(deadline.into(), handoff).await {
+                    return None;
                 }
-            }
-
-            let _ = timeout_at(deadline.into(), hand_over(&node.shared, &mut pending, deadline)).await;
-            for Pending { key, .. } in &pending {
                 tracing::warn!(node = %node.core.logs.node(), key, "leaving with a shared state that no member has taken");
-            }
-            let _ = responder.send(pending.iter().map(|state| state.key.to_owned()).collect());
+                Some(key.to_owned())
+            });
+        }
+
+        self.node.local.spawn("states", async move {
+            let lost_keys = join_all(handoffs).await.into_iter().flatten().collect();
+            let _ = responder.send(lost_keys);
         });
     }
 }
 
 /// Exchanges states with other members until this node has read a copy of each state.
-async fn fetch_from_holders(node: &MembershipContext, states: &[Arc<StateHolders>]) {
+async fn fetch(node: &MembershipContext, states: &[Arc<StateHolders>]) {
     while node.joining.attempts.is_searching() {
         sleep(JOIN_POLL_INTERVAL).await;
     }
-    exchange(&node.shared, &[]).await;
 
     let mut partners = choose_partners(&node.core, usize::MAX);
     partners.sort_by_key(|member| member.phase() == Phase::Starting);
     let started_count = partners.partition_point(|member| member.phase() != Phase::Starting);
-    partners.truncate(MAX_PARTNERS.min(started_count + MAX_STARTING_PARTNERS));
-    for batch in partners.chunks(BATCH_SIZE) {
-        if states.iter().all(|holders| holders.has_read_any(&node.core.view.borrow()) == Some(true)) {
-            break;
-        }
-        exchange(&node.shared, batch).await;
-    }
+    partners.truncate(started_count + MAX_STARTING_PARTNERS);
+
+    let is_read = |holders: &Arc<StateHolders>| holders.has_read_any(&node.core.view.borrow()) == Some(true);
+    let mut exchanges = exchanges(&node.shared, &partners);
+    while !states.iter().all(is_read) && exchanges.next().await.is_some() {}
 
     for holders in states {
         holders.is_searched.store(true, Relaxed);
     }
 }
 
-/// Removes each state from `pending` as soon as a holder that stays has it. The known holders are tried first.
-async fn hand_over(node: &NodeShared, pending: &mut Vec<Pending>, deadline: Instant) {
+/// Sends a state to a holder that stays, and tries the known holders first. Returns `None` if no member takes it.
+async fn hand_over(node: &NodeShared, holders: &StateHolders, state: Bytes, deadline: Instant) -> Option<()> {
     let mut partners = choose_partners(&node.core, usize::MAX);
-    partners.sort_by_key(|member| !pending.iter().any(|state| state.holders.contains(&member.id)));
-    partners.truncate(MAX_PARTNERS);
+    partners.sort_by_key(|member| !holders.contains(&member.id));
 
-    for batch in partners.chunks(BATCH_SIZE) {
-        if pending.is_empty() {
-            return;
-        }
-        for partner in exchange(node, batch).await {
-            for index in (0..pending.len()).rev() {
-                if is_taken(node, &pending[index], partner, deadline).await {
-                    pending.remove(index);
-                }
+    let mut exchanges = exchanges(node, &partners);
+    loop {
+        let Some(partner) = exchanges.next().await? else { continue };
+        // The exchange has refreshed the partner's phase, so two holders that leave together do not rely on each other.
+        let stays =
+            phase_of(&partner.id, &node.core.view.borrow()).is_some_and(|phase| phase != Phase::Leaving);
+        let timeout = deadline.saturating_duration_since(now());
+        if stays && holders.contains(&partner.id) {
+            let Some(deliver) = &holders.deliver else { return Some(()) };
+            if deliver(partner.id.clone(), state.clone(), timeout).await {
+                return Some(());
             }
         }
     }
 }
 
-/// Returns whether `partner` has merged a state that an exchange has just sent to it, and will pass that state on.
-async fn is_taken(node: &NodeShared, state: &Pending, partner: &Member, deadline: Instant) -> bool {
-    // The exchange has refreshed the partner's phase, so two holders that leave together do not rely on each other.
-    let stays = phase_of(&partner.id, &node.core.view.borrow()).is_some_and(|phase| phase != Phase::Leaving);
-    if !stays || !state.holders.contains(&partner.id) {
-        return false;
-    }
-    let Some(deliver) = &state.holders.deliver else { return true };
-    deliver(partner.id.clone(), state.bytes.clone(), deadline.saturating_duration_since(now())).await
-}
-
-/// Runs a push/pull with each partner, and waits until Delegates has seen the states that have arrived. Returns the
-/// partners that have responded.
-async fn exchange<'a>(node: &NodeShared, partners: &'a [Arc<Member>]) -> Vec<&'a Member> {
-    let results = join_all(partners.iter().map(|partner| push_pull_with(node, partner))).await;
-
-    let (responder, response) = oneshot::channel();
-    let _ = node
-        .mailboxes
-        .delegates
-        .push_unbounded(ToDelegates::Work(Box::pin(async { _ = responder.send(()) })));
-    let _ = response.await;
-    partners
-        .iter()
-        .zip(results)
-        .filter(|(_, has_responded)| *has_responded)
-        .map(|(partner, _)| &**partner)
-        .collect()
+/// Runs a push/pull with one partner after the other. Yields each partner once Delegates has seen its states, or `None`
+/// for a failed exchange.
+fn exchanges<'a>(
+    node: &'a NodeShared,
+    partners: &'a [Arc<Member>],
+) -> impl Stream<Item = Option<&'a Member>> {
+    let exchange = move |partner: &'a Arc<Member>| async move {
+        let has_succeeded = push_pull_with(node, partner).await;
+        let (responder, response) = oneshot::channel();
+        let after_merge = ToDelegates::Work(Box::pin(async { _ = responder.send(()) }));
+        node.mailboxes.delegates.push_unbounded(after_merge).ok()?;
+        (response.await.is_ok() && has_succeeded).then_some(&**partner)
+    };
+    stream::iter(partners).take(MAX_PARTNERS).map(exchange).buffer_unordered(CONCURRENT_EXCHANGES)
 }

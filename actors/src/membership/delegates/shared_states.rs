@@ -185,11 +185,7 @@ impl Delegates {
 }
 
 /// Asks all exporters concurrently. Omits the states that are empty, or whose actors do not respond.
-pub(super) async fn collect_states(
-    core: &Core,
-    exporters: Vec<Exporter>,
-    is_join: bool,
-) -> Vec<ExportedState> {
+async fn collect_states(core: &Core, exporters: Vec<Exporter>, is_join: bool) -> Vec<ExportedState> {
     let requests = exporters.into_iter().map(|(key, recipient)| async move {
         let description = format_args!("Export of {key:?}");
         let response = requests::ask(core, description, &recipient, Export { joining: is_join }).await;
