@@ -177,6 +177,16 @@ impl Cluster {
     }
 
     /// Waits until a membership condition is true. The result says whether that happened within the timeout `within`.
+    /// Ignoring it draws a warning:
+    ///
+    /// ```compile_fail
+    /// #![deny(unused_must_use)]
+    /// # use {actix_memberlist::{Cluster, Stopped, Until}, std::time::Duration};
+    /// # async fn example(node: Cluster) -> Result<(), Stopped> {
+    /// node.ready(Until::Members(3), Duration::from_secs(10)).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// The condition is an [`Until`](crate::Until), such as a minimum number of members, or any predicate on
     /// the [`View`]. For a readiness probe, use [`readiness`](Self::readiness) instead.
@@ -373,8 +383,8 @@ impl Cluster {
     /// leave has these steps:
     ///
     /// 1. Keyed actors, singletons and jobs are handed off. [`LeaveReport::lost_states`] counts the actor states that
-    ///    did not reach another node. If the application has a [`before_leave`](Cluster::before_leave) handler, the node
-    ///    meanwhile refuses messages as in the next step, and then runs that handler.
+    ///    did not reach another node. If the application has a [`before_leave`](Cluster::before_leave) handler, the next
+    ///    step begins concurrently, and that handler runs after the accepted messages.
     /// 2. The application's handlers refuse new messages from peers with `NotSent::Never(Busy)`. Accepted messages and
     ///    outgoing uploads get all but 4 s of the remaining time, and at least half. Handlers can still send requests.
     ///    [`LeaveReport::unhandled`] counts the messages that remain. A handler that awaits `leave` therefore waits

@@ -138,7 +138,7 @@ impl Cluster {
     /// peer. It holds the newest broadcasts that fit into
     /// [`Config::max_user_broadcasts`](crate::Config::max_user_broadcasts) and
     /// [`Config::max_user_broadcast_bytes`](crate::Config::max_user_broadcast_bytes), each for at most
-    /// [`Config::link_window`](crate::Config::link_window). When the first peer joins, the others are counted as `pruned`.
+    /// [`Config::link_window`](crate::Config::link_window). When the first peer joins, the evicted broadcasts are counted as `pruned`.
     ///
     /// # Errors
     /// - [`SendError::TooLarge`] if the message exceeds

@@ -57,7 +57,7 @@ impl<A: Child> Instance<A> {
 
         if let Some(mut scheduled) = scheduled {
             // Both contexts count their handles from 1. Use up those of the scheduled futures, so that the new instance
-            // cannot cancel one of them by mistake. A placeholder that completed at once would reorder the futures.
+            // cannot cancel one of them by mistake. A placeholder that completed immediately would reorder the futures.
             let first_unused = scheduled.spawn(fut::ready(()));
             let mut last_handle = SpawnHandle::default();
             while last_handle.next() != first_unused {

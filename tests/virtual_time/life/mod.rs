@@ -9,7 +9,7 @@ mod phases;
 mod ring;
 mod shared_states;
 mod startup;
-/// The program of `docs/guide/hash-ring.md`.
+// A repository test compares these files with `docs/guide/hash-ring.md`.
 #[path = "words/lib.rs"]
 #[allow(clippy::print_stderr, reason = "a tutorial prints")]
 mod words;
