@@ -5,14 +5,16 @@ use std::fs::read_to_string;
 use memberlist_tests::sources::{root, rust_files};
 
 /// The documentation of the node's prelude gives the reason for each of these.
-const LEFT_OUT: [&str; 12] = [
+const LEFT_OUT: [&str; 14] = [
     "Address",
     "Condition",
     "Exposed",
     "Key",
+    "Phase",
     "Receiver",
     "Remote",
     "Request",
+    "Ring",
     "Select",
     "SendError",
     "Sender",

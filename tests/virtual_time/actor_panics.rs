@@ -62,10 +62,10 @@ const CALL_TIMEOUT: Duration = secs(40);
 
 /// Messages that only a leaving node handles. These are tested last.
 const LEAVING: [Pair; 6] = [
-    ("NodeState", "phase"),
-    ("Delegates", "hand_over_states"),
     ("Replicator", "hand_over"),
     ("BroadcastQueue", "flush"),
+    ("NodeState", "phase"),
+    ("Delegates", "hand_over_states"),
     ("BroadcastQueue", "farewell"),
     ("NodeState", "leave"),
 ];

@@ -26,8 +26,9 @@ use crate::runtime::{ResponseSender, join_all, now};
 /// The number of members after which a search gives up.
 const MAX_PARTNERS: usize = 128;
 
-/// A member that seems to be starting may be serving by now. In a first start, however, all members are starting.
-const MAX_STARTING_PARTNERS: usize = 6;
+/// A member that seems to be starting may be serving by now. This many holders that really are starting, however,
+/// indicate a first start.
+const MAX_STARTING_HOLDERS: usize = 6;
 
 /// More than one, so that an unresponsive member does not hold up the search.
 const CONCURRENT_EXCHANGES: usize = 3;
@@ -93,12 +94,17 @@ async fn fetch(node: &MembershipContext, states: &[Arc<StateHolders>]) {
 
     let mut partners = choose_partners(&node.core, usize::MAX);
     partners.sort_by_key(|member| member.phase() == Phase::Starting);
-    let started_count = partners.partition_point(|member| member.phase() != Phase::Starting);
-    partners.truncate(started_count + MAX_STARTING_PARTNERS);
 
     let is_read = |holders: &Arc<StateHolders>| holders.has_read_any(&node.core.view.borrow()) == Some(true);
+    let is_starting_holder = |member: &Member| {
+        member.phase() == Phase::Starting && states.iter().all(|holders| holders.contains(&member.id))
+    };
     let mut exchanges = exchanges(&node.shared, &partners);
-    while !states.iter().all(is_read) && exchanges.next().await.is_some() {}
+    let mut starting_holders = 0;
+    while !states.iter().all(is_read) && starting_holders < MAX_STARTING_HOLDERS {
+        let Some(partner) = exchanges.next().await else { break };
+        starting_holders += usize::from(partner.is_some_and(is_starting_holder));
+    }
 
     for holders in states {
         holders.is_searched.store(true, Relaxed);

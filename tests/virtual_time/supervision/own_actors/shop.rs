@@ -25,7 +25,7 @@ pub type SaveOrder = fn(u64);
 
 /// The actors stop when the returned supervisor is dropped.
 pub fn start(node: &Cluster, services: &Services, save: SaveOrder) -> Result<Supervisor, Box<dyn Error>> {
-    let supervisor = Supervisor::start(RestartPolicy::forever(), |event| eprintln!("{event:?}"));
+    let supervisor = Supervisor::start(RestartPolicy::default(), |event| eprintln!("{event:?}"));
     let node = node.clone();
     let create = move || {
         // The waiting messages are handled before the first member event.
