@@ -62,8 +62,8 @@ const CALL_TIMEOUT: Duration = secs(40);
 
 /// Messages that only a leaving node handles. These are tested last.
 const LEAVING: [Pair; 6] = [
-    ("Replicator", "hand_over"),
     ("BroadcastQueue", "flush"),
+    ("Replicator", "hand_over"),
     ("NodeState", "phase"),
     ("Delegates", "hand_over_states"),
     ("BroadcastQueue", "farewell"),
@@ -560,12 +560,21 @@ async fn chaos(seed: u64, panics: usize, restarts: RestartPolicy) -> Result<(), 
 
     // Leave once with a panic for each leave-related message, and once without a panic.
     for pair in LEAVING.map(Some).into_iter().chain([None]) {
-        // The broadcast is sent before the leave message.
-        drop(fixture.target().broadcast_bytes(Broadcast::new("last words")));
         if let Some(pair) = pair {
             fixture.strikes.arm(pair);
         }
-        let report = with_timeout("leave", fixture.target().leave(secs(5))).await?;
+        // A leave flushes only the broadcasts that are still queued after its handoffs.
+        let keep_broadcasting = async {
+            loop {
+                drop(fixture.target().broadcast_bytes(Broadcast::new("last words")));
+                sleep(ms(1)).await;
+            }
+        };
+        let report = tokio::select! {
+            biased;
+            () = keep_broadcasting => unreachable!("the broadcasts never end"),
+            report = with_timeout("leave", fixture.target().leave(secs(5))) => report?,
+        };
         assert_eq!(report.map(|report| report.announced), Ok(true), "{pair:?}");
         sleep(PANIC_INTERVAL).await;
     }

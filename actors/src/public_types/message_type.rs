@@ -21,7 +21,7 @@ use crate::public_types::json::Json;
 use crate::public_types::json::fields::unknown_fields;
 use crate::public_types::peer_message::PeerMessage;
 
-/// What to do about any incompatible change of a message type.
+/// The remedy for any incompatible change of a message type.
 pub(crate) const REMEDY: &str = "restore the type, or give the changed type a new version";
 
 /// Maximum number of differences that one log line lists.

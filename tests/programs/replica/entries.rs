@@ -78,7 +78,8 @@ pub struct Inbox(Arc<Mutex<Vec<u64>>>);
 impl Inbox {
     pub fn serve(node: &Cluster) -> Result<Self> {
         let inbox = Self::default();
-        let (for_entries, for_announcements) = (inbox.clone(), inbox.clone());
+        let for_entries = inbox.clone();
+        let for_announcements = inbox.clone();
         node.serve(handler_fn(async move |entry: Entry| for_entries.add(entry)))?.detach();
         node.serve(handler_fn(async move |Announce { entry }| drop(for_announcements.add(entry))))?.detach();
         Ok(inbox)

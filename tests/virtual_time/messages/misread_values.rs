@@ -85,7 +85,8 @@ mod skipped_variant {
     #[test]
     fn variant_after_a_skipped_one_fails_on_every_path() {
         with_cluster(1, Config::lan(), 2, async |world| {
-            let (node, peer) = (&world.nodes[0], world.peer(0, 1));
+            let node = &world.nodes[0];
+            let peer = world.peer(0, 1);
             world.nodes[1].serve(handler_fn(async |_: Step| ())).unwrap().detach();
             world.nodes[1].serve(handler_fn(async |Next| Step::Resume)).unwrap().detach();
             // As JSON the variant is fine, which must not vouch for bincode.
@@ -177,7 +178,8 @@ mod changed_after_a_validated_field {
     #[test]
     fn file_opens_after_an_alias_a_wider_integer_and_an_appended_variant_and_after_the_rollback() {
         with_cluster(1, Config::lan(), 1, async |world| {
-            let (node, disk) = (&world.nodes[0], MemoryStore::new());
+            let node = &world.nodes[0];
+            let disk = MemoryStore::new();
             let in_file = || MapOptions::new().persist_in_memory(disk.clone());
             let old = node.shared_map_with("payments", in_file()).await.unwrap();
             old.insert(1_u8, pay()).unwrap();
@@ -236,7 +238,9 @@ mod json {
         assert!(verdict.starts_with("`limit` is ignored and `max_price` is missing; "), "{verdict}");
 
         with_cluster(1, Config::lan(), 2, async |world| {
-            let (node, peer, (received, actor)) = (&world.nodes[0], world.peer(0, 1), record::<Renamed>());
+            let node = &world.nodes[0];
+            let peer = world.peer(0, 1);
+            let (received, actor) = record::<Renamed>();
             world.nodes[1].serve(actor.recipient()).unwrap().detach();
             let senders = Services::start(node).await.unwrap();
             let receivers = Services::start(&world.nodes[1]).await.unwrap();

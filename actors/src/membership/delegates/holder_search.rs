@@ -3,13 +3,14 @@
 //! Only a push/pull reveals whether a member holds a state, and most members may not. A search therefore exchanges states
 //! with one member after the other, until it has found a holder.
 
-use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
+use std::{iter, mem};
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
+use memberlist_protocol::internal::SortedSet;
 use memberlist_protocol::membership::{Member, Phase};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout_at};
@@ -92,14 +93,11 @@ async fn fetch(node: &MembershipContext, states: &[Arc<StateHolders>]) {
         sleep(JOIN_POLL_INTERVAL).await;
     }
 
-    let mut partners = choose_partners(&node.core, usize::MAX);
-    partners.sort_by_key(|member| member.phase() == Phase::Starting);
-
     let is_read = |holders: &Arc<StateHolders>| holders.has_read_any(&node.core.view.borrow()) == Some(true);
-    let is_starting_holder = |member: &Member| {
+    let is_starting_holder = |member: Arc<Member>| {
         member.phase() == Phase::Starting && states.iter().all(|holders| holders.contains(&member.id))
     };
-    let mut exchanges = exchanges(&node.shared, &partners);
+    let mut exchanges = exchanges(&node.shared, |member| member.phase() != Phase::Starting);
     let mut starting_holders = 0;
     while !states.iter().all(is_read) && starting_holders < MAX_STARTING_HOLDERS {
         let Some(partner) = exchanges.next().await else { break };
@@ -113,10 +111,7 @@ async fn fetch(node: &MembershipContext, states: &[Arc<StateHolders>]) {
 
 /// Sends a state to a holder that stays, and tries the known holders first. Returns `None` if no member takes it.
 async fn hand_over(node: &NodeShared, holders: &StateHolders, state: Bytes, deadline: Instant) -> Option<()> {
-    let mut partners = choose_partners(&node.core, usize::MAX);
-    partners.sort_by_key(|member| !holders.contains(&member.id));
-
-    let mut exchanges = exchanges(node, &partners);
+    let mut exchanges = exchanges(node, |member| holders.contains(&member.id));
     loop {
         let Some(partner) = exchanges.next().await? else { continue };
         // The exchange has refreshed the partner's phase, so two holders that leave together do not rely on each other.
@@ -132,18 +127,28 @@ async fn hand_over(node: &NodeShared, holders: &StateHolders, state: Bytes, dead
     }
 }
 
-/// Runs a push/pull with one partner after the other. Yields each partner once Delegates has seen its states, or `None`
-/// for a failed exchange.
-fn exchanges<'a>(
-    node: &'a NodeShared,
-    partners: &'a [Arc<Member>],
-) -> impl Stream<Item = Option<&'a Member>> {
-    let exchange = move |partner: &'a Arc<Member>| async move {
-        let has_succeeded = push_pull_with(node, partner).await;
+/// Runs a push/pull with one member after the other, the preferred ones first. Yields each partner once Delegates has seen
+/// its states, or `None` for a failed exchange.
+fn exchanges(
+    node: &NodeShared,
+    is_preferred: impl Fn(&Member) -> bool,
+) -> impl Stream<Item = Option<Arc<Member>>> {
+    let mut tried = SortedSet::new();
+    // Each exchange can reveal new members and phases, so each partner is chosen from the current view.
+    let partners = iter::from_fn(move || {
+        let members = choose_partners(&node.core, usize::MAX).into_iter();
+        let partner =
+            members.filter(|member| !tried.contains(&member.id)).max_by_key(|member| is_preferred(member))?;
+        tried.insert(partner.id.clone());
+        Some(partner)
+    });
+
+    let exchange = move |partner: Arc<Member>| async move {
+        let has_succeeded = push_pull_with(node, &partner).await;
         let (responder, response) = oneshot::channel();
         let after_merge = ToDelegates::Work(Box::pin(async { _ = responder.send(()) }));
         node.mailboxes.delegates.push_unbounded(after_merge).ok()?;
-        (response.await.is_ok() && has_succeeded).then_some(&**partner)
+        (response.await.is_ok() && has_succeeded).then_some(partner)
     };
     stream::iter(partners).take(MAX_PARTNERS).map(exchange).buffer_unordered(CONCURRENT_EXCHANGES)
 }

@@ -40,7 +40,7 @@ thread_local! {
     static SETUP: Cell<Setup> = Cell::default();
 }
 
-/// What a value means to the application: the text of each scalar, by the Rust names that lead to it.
+/// The meaning of a value to the application: the text of each scalar, by the Rust names that lead to it.
 type Meaning = BTreeMap<String, String>;
 
 trait Sample: Sized {

@@ -88,7 +88,7 @@ enum Compatibility {
     All,
 }
 
-/// What the type check needs to know about a message.
+/// The properties of a message that the type check needs.
 #[derive(Clone, Copy)]
 pub(crate) struct Arrival<'a> {
     pub(crate) sender: &'a Sender,
