@@ -44,13 +44,14 @@ fn work(seed: u64, n: usize, times: f64) -> Work {
 }
 
 /// Returns the peak numbers of suspect and dead entries across all views, during the minute that begins 5 s
-/// after startup.
+/// after all members are serving.
 fn most_accused(seed: u64, n: usize, config: Config) -> (usize, usize) {
     let work = work(seed, n, 3.0);
     paused(async {
         let mut world = World::new(seed, config).unrecorded();
         world.network.share_processor((0..n).map(addr), work);
         start(&mut world, n).await;
+        world.all_serve().await;
         sleep(secs(5)).await;
 
         let count = |state| world.nodes.iter().map(|node| node.view().count(state)).sum::<usize>();

@@ -17,7 +17,7 @@ use memberlist_protocol::wire::packet::Labels;
 use rand::SeedableRng;
 use rand::rngs::{SysRng, Xoshiro256PlusPlus};
 
-use crate::assembly::environment::mistakes::{JOIN, intended_variable};
+use crate::assembly::environment::mistakes::{JOIN, advice_for_unknown};
 use crate::cluster::handle::{HandleContext, StateSettings};
 use crate::cluster::registration::Registration;
 use crate::cluster::simulation::NetworkKind;
@@ -119,7 +119,7 @@ impl StartPlan {
         }
         if let Some(variable) = &self.unknown_variable {
             let value = format!("not set, but the unknown variable {} is", logs::name(variable));
-            let limit = format!("only known variables; did you mean {}?", intended_variable(variable));
+            let limit = format!("only known variables; {}", advice_for_unknown(variable));
             return Err(ConfigError::new(JOIN, value, limit));
         }
         if self.expects_seeds && !canonical(advertised).ip().is_loopback() {

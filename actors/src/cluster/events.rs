@@ -66,7 +66,8 @@ impl Cluster {
     }
 
     /// Registers an actor to receive [`BeforeLeave`] in each [`leave`](Cluster::leave), so that it can hand off its work.
-    /// The registration lasts until the actor stops, and a further call for the same actor has no effect.
+    /// A further call for the same actor has no effect. The registration ends when the actor stops, even by a panic, so
+    /// [supervise](crate::supervisor) an actor whose state outlives its panics.
     ///
     /// `BeforeLeave` arrives after the last message from a peer has been handled. The node is then
     /// [leaving](crate::Phase::Leaving), and refuses the messages of its peers, including those that respond to the

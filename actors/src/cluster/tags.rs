@@ -7,6 +7,7 @@ use crate::public_types::UpdateError;
 
 impl Cluster {
     /// Adds or changes one tag of this node. The change is atomic, so it undoes no concurrent change of another tag.
+    /// The key `@phase` is reserved for the [phase](crate::Phase).
     ///
     /// ```
     /// # use actix_memberlist::prelude::*;

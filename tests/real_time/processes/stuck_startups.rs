@@ -173,6 +173,16 @@ fn blocking_task_of_a_failed_startup_does_not_outlive_a_signal() {
 }
 
 #[test]
+fn program_that_never_calls_run_after_its_startup_does_not_outlive_a_signal() {
+    let status = exit_status_of_main(Scenario::Alone(Signal::SIGTERM), secs(2), async |shutdown, _| {
+        shutdown.startup(async { Outcome::Ok(()) }).await?;
+        ask_for_signal();
+        pending().await
+    });
+    assert_eq!(status, LIBRARY_EXITED);
+}
+
+#[test]
 fn waiting_application_factory_of_actix_web_does_not_outlive_a_signal() {
     let status = exit_status_of_main(Scenario::WithPeer(Signal::SIGTERM), secs(4), async |shutdown, _| {
         let app = || {

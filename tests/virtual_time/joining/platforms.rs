@@ -57,11 +57,18 @@ fn empty_join_variable_stops_the_start_unless_the_node_is_on_loopback_or_has_oth
 
 #[test]
 fn unknown_variable_stops_only_a_start_without_seeds_and_the_error_suggests_the_right_one() {
-    for (unknown, intended) in [("SEEDS", "JOIN"), ("JION", "JOIN"), ("PEERS", "JOIN"), ("LABLE", "LABEL")] {
+    let cases = [
+        ("SEEDS", "if it lists the seeds, rename it to MEMBERLIST_JOIN"),
+        // The CLI has `MEMBERLIST_NODE`.
+        ("NODES", "if it lists the seeds, rename it to MEMBERLIST_JOIN"),
+        ("JION", "did you mean MEMBERLIST_JOIN?"),
+        ("LABLE", "did you mean MEMBERLIST_LABEL?"),
+    ];
+    for (unknown, advice) in cases {
         let variables = [("NAME", "web"), (unknown, "secret")];
         let error = start_error(&variables, "").unwrap();
         assert!(error.contains(&format!("unknown variable MEMBERLIST_{unknown}")), "{error}");
-        assert!(error.ends_with(&format!("did you mean MEMBERLIST_{intended}?")), "{error}");
+        assert!(error.ends_with(advice), "{error}");
         assert!(!error.contains("secret"), "{error}");
 
         assert_eq!(start_error(&variables, &seed(0)), None);

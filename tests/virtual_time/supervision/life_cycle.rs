@@ -58,6 +58,8 @@ enum Step {
     EndingStream,
     /// Adds an endless stream that begins after a second, and whose handler waits for each item.
     SlowStream,
+    /// Adds such a stream that begins at once.
+    BusyStream,
     Wait,
     /// Waits for a future that is already complete.
     ShortWait,
@@ -121,6 +123,7 @@ impl Probe {
             Step::SlowStream => {
                 _ = ctx.add_stream(stream::once(sleep(secs(1))).flat_map(|()| stream::repeat(Step::Wait)))
             }
+            Step::BusyStream => _ = ctx.add_stream(stream::repeat(Step::Wait)),
             Step::Wait => ctx.wait(sleep(ms(20)).into_actor(self).map(|(), probe, _| probe.note("waited"))),
             Step::ShortWait => ctx.wait(fut::ready(())),
             Step::SendToSelf => ctx.address().do_send(note("own")),
@@ -400,18 +403,17 @@ fn handlers_that_wait_do_not_starve_a_timer() {
 
 #[test]
 fn timer_keeps_firing_behind_a_busy_stream_and_a_busy_mailbox() {
-    for steps in [[Step::SlowStream, Step::Heartbeat], [Step::Heartbeat, Step::SlowStream]] {
+    for steps in [[Step::BusyStream, Step::Heartbeat], [Step::Heartbeat, Step::BusyStream]] {
         paused(async {
-            let bench = Bench::started().await;
-            bench.probe.send(Do(steps.to_vec())).await.unwrap();
-            sleep(ms(1500)).await;
+            let bench = Bench::new(RestartPolicy::default());
+            bench.script.on_start.replace(steps.to_vec());
             for _ in 0..5000 {
                 bench.probe.do_send(Do(vec![Step::Note("message"), Step::Wait]));
             }
 
-            sleep(secs(60)).await;
+            sleep(ms(60_500)).await;
             let calls = bench.script.take_calls();
-            assert_eq!(calls.matches("beat").count(), 61, "{steps:?}");
+            assert_eq!(calls.matches("beat").count(), 60, "{steps:?}");
             assert!(calls.matches("message").count() >= 900, "{steps:?}");
         });
     }

@@ -10,23 +10,25 @@ pub(crate) const JOIN: &str = "MEMBERLIST_JOIN";
 /// The variables that only the CLI's agent reads. They may be set for a whole machine.
 pub const AGENT_VARIABLES: [&str; 2] = ["MEMBERLIST_CONFIG", "MEMBERLIST_LOG"];
 
-/// The variables of a node, its shutdown, the admin server, the CLI and tests, without their prefix.
-const KNOWN_SUFFIXES: &str = "NAME BIND ADVERTISE JOIN LABEL KEY KEY_FILE KEYRING_FILE REJOIN_FILE PRESET \
-    TCP_ONLY BOOTSTRAP DRAIN_DELAY SHUTDOWN_DEADLINE HTTP NODE SOCKET URL TOKEN TOKEN_FILE TEST_SEED \
-    MACHINE ACCEPT_UNREADABLE_STATES DEAD_RETENTION";
+/// The variables of a node and its shutdown, without their prefix.
+const NODE_SUFFIXES: &str = "NAME BIND ADVERTISE JOIN LABEL KEY KEY_FILE KEYRING_FILE REJOIN_FILE PRESET TCP_ONLY \
+    BOOTSTRAP DRAIN_DELAY SHUTDOWN_DEADLINE MACHINE ACCEPT_UNREADABLE_STATES DEAD_RETENTION";
+
+/// The variables of the admin server, the CLI and tests, without their prefix.
+const TOOL_SUFFIXES: &str = "HTTP NODE SOCKET URL TOKEN TOKEN_FILE TEST_SEED";
 
 /// Returns whether a variable has the prefix `MEMBERLIST_`, although an application does not read it.
 pub fn is_unknown_variable(name: &str, value: &OsStr) -> bool {
     let Some(suffix) = name.strip_prefix(PREFIX) else { return false };
-    let is_known = KNOWN_SUFFIXES.split(' ').any(|known| known == suffix);
+    let is_known = NODE_SUFFIXES.split(' ').chain(TOOL_SUFFIXES.split(' ')).any(|known| known == suffix);
     !is_known && !is_service_link(name, value)
 }
 
-/// Returns the known variable that resembles `unknown`. Without one, the seeds were probably meant.
-pub(crate) fn intended_variable(unknown: &str) -> String {
-    match closest_name(unknown.trim_start_matches(PREFIX), KNOWN_SUFFIXES.split(' ')) {
-        Some(suffix) => format!("{PREFIX}{suffix}"),
-        None => JOIN.to_owned(),
+/// Returns the advice for an `unknown` variable. It names no variable of a tool, with which the node would start alone.
+pub(crate) fn advice_for_unknown(unknown: &str) -> String {
+    match closest_name(unknown.trim_start_matches(PREFIX), NODE_SUFFIXES.split(' ')) {
+        Some(suffix) => format!("did you mean {PREFIX}{suffix}?"),
+        None => format!("if it lists the seeds, rename it to {JOIN}"),
     }
 }
 

@@ -35,7 +35,7 @@ pub(super) async fn exit_after_unfinished_startup(cluster: WeakCluster, controls
 
     tracing::error!(
         node = %cluster.view().local().name(),
-        "exiting, because the process was asked to stop before its startup had succeeded, and is still running"
+        "exiting, because the process was asked to stop before its startup had ended, and is still running"
     );
     process::exit(1);
 }

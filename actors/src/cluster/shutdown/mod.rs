@@ -312,7 +312,7 @@ impl GracefulShutdown {
         server: impl IntoFuture<Output = io::Result<()>>,
     ) -> Result<LeaveReport, ShutdownError> {
         readiness::begin_serving(&self.cluster);
-        self.finish_startup();
+        self.controls.modify(|controls| controls.unfinished_startup = None);
 
         let _running = self.enter(Run::InProgress);
         self.publish_deadline();

@@ -36,7 +36,7 @@ impl GracefulShutdown {
     /// If the startup starts [supervised](crate::supervisor::Supervisor::supervise) actors, the replica does not become
     /// ready while one of them panics in `started`, or in its factory afterwards.
     ///
-    /// With [`on_signal`](Self::on_signal), a signal during this call or after its failure always ends the process.
+    /// With [`on_signal`](Self::on_signal), a signal between this call and [`run`](Self::run) always ends the process.
     /// Usually `main` returns the error. However, a startup that blocks its thread cannot be cancelled, and tokio waits
     /// for a `spawn_blocking` task after `main`. The node still leaves, and the library exits with status 1, two seconds
     /// after the [deadline](Self::deadline). A second Ctrl-C skips the wait for the deadline. So does the first Ctrl-C if
@@ -71,10 +71,7 @@ impl GracefulShutdown {
 
         // Only a success before the shutdown returns here. In all other cases, the node leaves first.
         match outcome {
-            Ok(Ok(value)) if !self.has_begun() => {
-                self.finish_startup();
-                return Ok(value);
-            }
+            Ok(Ok(value)) if !self.has_begun() => return Ok(value),
             // The application sees the error only after the leave, which can take a while.
             Ok(Err(ref error)) if !self.has_begun() => {
                 tracing::warn!(node = %self.cluster.view().local().name(), %error, "the startup failed");
@@ -117,15 +114,10 @@ impl GracefulShutdown {
             .add_readiness_check(with_obstacle(check, move || obstacle.pending_actor().map(str::to_owned)));
     }
 
-    /// Records that the startup has begun. Until [`finish_startup`](Self::finish_startup), a request to stop ends the
-    /// process even if this thread blocks.
+    /// Records that the startup has begun. Until `run`, a request to stop ends the process even if this thread blocks.
     pub(super) fn enter_startup(&self) -> RunGuard<'_> {
         self.controls.modify(|controls| controls.unfinished_startup = Some(self.time_limit()));
         self.enter(Run::Starting)
-    }
-
-    pub(super) fn finish_startup(&self) {
-        self.controls.modify(|controls| controls.unfinished_startup = None);
     }
 
     /// Leaves without a drain, because the replica has never served a request.
