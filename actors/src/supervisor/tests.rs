@@ -277,13 +277,16 @@ fn supervisor_that_panics_itself_stops_its_children() {
         let inner = shared.clone();
         let worker =
             supervisor.supervise("worker", 0, move || Worker { name: "worker", shared: inner.clone() });
+        let inner = shared.clone();
+        let _sibling =
+            supervisor.supervise("sibling", 0, move || Worker { name: "sibling", shared: inner.clone() });
         assert!(worker.send(Job::Panic).await.is_err());
         let Ended::Panicked(panic) = supervisor.ended().await else { panic!() };
         assert!(panic.contains("observer of"), "{panic}");
-        // The fresh instance may still handle messages that were queued before the stop order.
         tokio::time::sleep(Duration::from_millis(10)).await;
         assert!(worker.send(Job::Note(1)).await.is_err());
-        assert_eq!(*shared.stopped.borrow(), ["worker"]);
+        // An instance that has panicked is only dropped.
+        assert_eq!(*shared.stopped.borrow(), ["sibling"]);
     });
 }
 

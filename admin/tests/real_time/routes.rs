@@ -3,7 +3,7 @@
 use std::future::poll_fn;
 use std::time::Duration;
 
-use actix_memberlist::{Cluster, Config, GracefulShutdown, Key, Replay, Until};
+use actix_memberlist::{Cluster, Config, GracefulShutdown, Key, Phase, Replay, Until};
 use actix_memberlist_admin::{Access, Admin, LogLines};
 use actix_web::body::MessageBody;
 use actix_web::dev::{Service, ServiceResponse};
@@ -411,6 +411,10 @@ fn event_streams_disable_proxy_buffering() {
 fn events_start_with_a_snapshot_and_history_and_send_keep_alives() {
     run(async {
         let (a, b) = (node("a").await, node("b").await);
+        // The end of the startup would be the stream's first event.
+        while a.view().local().phase() == Phase::Starting {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
         let admin = Admin::new(&a).unwrap();
         let app = served(&admin, Access::Anybody).await;
         let mut seen = Box::pin(a.events(Replay::None));

@@ -43,7 +43,7 @@ mod takeovers;
 use campaign::Campaign;
 
 /// The number of seeds that cover every situation.
-const SEEDS: u64 = 24;
+const SEEDS: u64 = 32;
 
 #[test]
 fn kept_states_keep_their_guarantees_under_random_workloads_and_faults() {
