@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 
 use actix_memberlist::member_info::Versions;
 use actix_memberlist::metrics::InboxMetrics;
-use actix_memberlist::{Broadcast, Cluster, Config, Member, MemberEvent, MemberState, NodeId, Replay, Until};
+use actix_memberlist::{
+    Broadcast, Cluster, Config, Member, MemberEvent, MemberState, NodeId, Phase, Replay, Until,
+};
 use bytes::Bytes;
 use futures_util::{FutureExt, Stream, StreamExt};
 use memberlist_protocol::membership::PackedTags;
@@ -39,7 +41,7 @@ async fn start(name: &str, config: Config) -> Cluster {
     node.start().await.unwrap()
 }
 
-/// Starts two joined nodes and waits until their gossip queues are empty.
+/// Starts two joined nodes and waits until they serve and their gossip queues are empty.
 async fn pair() -> (Cluster, Cluster) {
     // One test waits until the node closes a silent stream.
     pair_with(Config { tcp_timeout: secs(10), ..patient() }).await
@@ -51,6 +53,7 @@ async fn pair_with(config: Config) -> (Cluster, Cluster) {
     south.join(&[&addr(&north).to_string()]).await.unwrap();
     for node in [&north, &south] {
         assert!(node.ready(Until::Members(2), WAIT_LIMIT).await.unwrap());
+        wait_until("both serve", || node.view().alive().all(|member| member.phase() == Phase::Serving)).await;
     }
     let quiet = || north.metrics().broadcasts_queued + south.metrics().broadcasts_queued == 0;
     wait_until("all gossip is sent", quiet).await;
