@@ -58,7 +58,7 @@ enum Step {
     EndingStream,
     /// Adds an endless stream that begins after a second, and whose handler waits for each item.
     SlowStream,
-    /// Adds such a stream that begins at once.
+    /// Adds such a stream without the delay.
     BusyStream,
     Wait,
     /// Waits for a future that is already complete.

@@ -255,7 +255,7 @@ impl<'a> StreamTask<'a> {
                         let _ = self.node.stream_packets.send((packet, self.stream.addr)).await;
                     }
                     Record::Status { lacks_udp } => {
-                        // If both nodes have dialled at once, each writes to another stream than it reads from.
+                        // After simultaneous dials, each node writes to one stream and reads from the other.
                         for stream in self.node.local.packet_streams.borrow().to(self.stream.addr) {
                             stream.remote_lacks_udp.set(lacks_udp);
                         }
