@@ -124,7 +124,7 @@ impl Ring {
 
     /// Sends a request to every member of the ring, which may include this node. The stream has one item for each of
     /// them, as in [`Cluster::ask_all`]. A replica appears on the rings of its peers shortly after it is ready, so a startup
-    /// that must reach every running replica calls that method instead.
+    /// that must reach every running replica uses [`Select::Others`](crate::Select::Others) instead.
     pub fn ask_all<M: PeerMessage>(
         &self,
         message: &M,

@@ -27,8 +27,8 @@ use crate::runtime::{ResponseSender, join_all, now};
 /// The number of members after which a search gives up.
 const MAX_PARTNERS: usize = 128;
 
-/// A member that seems to be starting may be serving by now. This many holders that really are starting, however,
-/// indicate a first start.
+/// A member that seems to be starting may be serving by now. This many starting holders, however, indicate a first
+/// start.
 const MAX_STARTING_HOLDERS: usize = 6;
 
 /// More than one, so that an unresponsive member does not hold up the search.
