@@ -6,8 +6,8 @@
 use std::error::Error;
 use std::time::Duration;
 
-use actix_memberlist::channel;
 use actix_memberlist::prelude::*;
+use actix_memberlist::{Phase, channel};
 use futures_util::FutureExt;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -36,10 +36,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let carol = builder("carol").seeds(member.addr).start().await?;
     let peers = [bob, carol];
 
-    // Follow each peer's membership events from the moment when the cluster is complete.
+    // A change of a member's phase is an event too, so follow the events only once all members serve.
+    let all_serve = |view: &View| view.alive().filter(|member| member.phase() == Phase::Serving).count() == 3;
     let mut event_streams = Vec::new();
     for peer in &peers {
-        assert!(peer.ready(Until::Members(3), TIMEOUT).await?.is_met(), "the cluster has not formed");
+        assert!(peer.ready(all_serve, TIMEOUT).await?.is_met(), "the cluster has not formed");
         let (subscriber, mut events) = channel();
         peer.subscribe(subscriber, Replay::Snapshot)?.detach();
         let _snapshot = events.recv().await;
