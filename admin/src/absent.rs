@@ -27,7 +27,7 @@ const FORCE_LEAVE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Asks a node to stop expecting a member back. The response is whether the node did expect that member.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "bool")]
-#[peer_message(kind = "memberlist.force_leave/1", lane = Urgent)]
+#[peer_message(library, kind = "memberlist.force_leave/1", lane = Urgent)]
 pub(crate) struct AskForceLeave {
     name: String,
 }

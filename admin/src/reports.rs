@@ -48,14 +48,14 @@ const MAX_COLLECTOR_ATTEMPTS: usize = 2;
 /// Requests a node's [`Report`]. The response is JSON, so that other versions can ignore unknown fields.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "String")]
-#[peer_message(kind = "memberlist.report/1", lane = Urgent)]
+#[peer_message(library, kind = "memberlist.report/1", lane = Urgent)]
 pub(crate) struct AskReport;
 
 /// Asks a peer to collect the reports of the named nodes on the requester's behalf. This saves the requester
 /// from connecting to each node.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "String")]
-#[peer_message(kind = "memberlist.reports/1", lane = Urgent)]
+#[peer_message(library, kind = "memberlist.reports/1", lane = Urgent)]
 pub(crate) struct AskReports {
     /// The names of the nodes.
     of: Vec<String>,
@@ -64,7 +64,7 @@ pub(crate) struct AskReports {
 /// Asks a node for membership states, such as alive or dead. The node responds from its own view.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "BTreeMap<String, String>")]
-#[peer_message(kind = "memberlist.states/1", lane = Urgent)]
+#[peer_message(library, kind = "memberlist.states/1", lane = Urgent)]
 pub(crate) struct AskStates {
     /// The name of one member, or `None` for all members.
     of: Option<String>,
@@ -73,7 +73,7 @@ pub(crate) struct AskStates {
 /// Asks a node for the instance of each live member.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Instances")]
-#[peer_message(kind = "memberlist.instances/1", lane = Urgent)]
+#[peer_message(library, kind = "memberlist.instances/1", lane = Urgent)]
 pub(crate) struct AskInstances;
 
 /// The instance number and the address of each member, by name. The number distinguishes processes with one name.
@@ -82,7 +82,7 @@ pub(crate) type Instances = BTreeMap<String, (u64, String)>;
 /// Asks a node to measure its round-trip time to a member. The response is JSON.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "String")]
-#[peer_message(kind = "memberlist.rtt/1", lane = Urgent)]
+#[peer_message(library, kind = "memberlist.rtt/1", lane = Urgent)]
 pub(crate) struct AskRoundTrip {
     /// The name of the member.
     to: String,

@@ -56,6 +56,8 @@ struct Attributes {
     version: Option<LitInt>,
     lane: Option<Ident>,
     is_json: bool,
+    /// Sets the hidden constant `IS_LIBRARY`.
+    is_library: bool,
 }
 
 impl Attributes {
@@ -79,6 +81,8 @@ impl Attributes {
                 return Err(meta.error("`json` takes no value; write `#[peer_message(json)]`"));
             }
             self.is_json = true;
+        } else if meta.path.is_ident("library") {
+            self.is_library = true;
         } else {
             return Err(meta.error("unknown attribute; expected `json`, `version`, `kind` or `lane`"));
         }
@@ -136,7 +140,7 @@ fn claim_kind(name: &Ident, kind: &str) -> TokenStream {
 }
 
 fn expand(input: &DeriveInput, package: Option<&str>) -> Result<TokenStream> {
-    let Attributes { kind, version, lane, is_json } = Attributes::of(input)?;
+    let Attributes { kind, version, lane, is_json, is_library } = Attributes::of(input)?;
     if !input.generics.params.is_empty() {
         let why = "cannot derive `PeerMessage` for a generic type, because a KIND names one type; \
                 implement it manually for each concrete type";
@@ -159,6 +163,7 @@ fn expand(input: &DeriveInput, package: Option<&str>) -> Result<TokenStream> {
         quote! { const LANE: ::actix_memberlist::peer_messages::Lane = ::actix_memberlist::peer_messages::Lane::#lane; }
     });
     let json = is_json.then(|| quote! { const IS_JSON: bool = true; });
+    let library = is_library.then(|| quote! { const IS_LIBRARY: bool = true; });
 
     Ok(quote! {
         #[automatically_derived]
@@ -167,6 +172,7 @@ fn expand(input: &DeriveInput, package: Option<&str>) -> Result<TokenStream> {
             #derived_in
             #json
             #lane
+            #library
         }
         #claim
     })

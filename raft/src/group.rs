@@ -80,7 +80,7 @@ pub(crate) async fn inquire(peer: &Peer, within: Duration) -> Result<State, Stri
 pub(crate) fn why_no_state(error: AskError) -> String {
     match error {
         AskError::NotSent(NotSent::Never(Cause::NoHandler)) => "not running a voter".to_owned(),
-        AskError::Timeout => "not responding".to_owned(),
+        AskError::Timeout | AskError::NotSent(NotSent::Never(Cause::Expired)) => "not responding".to_owned(),
         error => error.to_string(),
     }
 }

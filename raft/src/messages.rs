@@ -22,6 +22,7 @@ pub(crate) enum Call {
 
 impl PeerMessage for Call {
     const KIND: &'static str = "raft.call/1";
+    const IS_LIBRARY: bool = true;
 }
 
 /// The response to a [`Call`].
@@ -51,6 +52,7 @@ pub(crate) struct Describe;
 
 impl PeerMessage for Describe {
     const KIND: &'static str = "raft.describe/1";
+    const IS_LIBRARY: bool = true;
     const LANE: Lane = Lane::Urgent;
 }
 
@@ -61,6 +63,7 @@ pub(crate) struct Inquiry;
 
 impl PeerMessage for Inquiry {
     const KIND: &'static str = "raft.inquiry/1";
+    const IS_LIBRARY: bool = true;
     const LANE: Lane = Lane::Urgent;
 }
 

@@ -146,7 +146,7 @@ impl Services {
     ///
     /// This lets code that was written for local actors work with remote actors. Other code should use
     /// [`find`](Services::find), whose calls return the cause of a failure. All recipients for one name forward
-    /// their messages in the order of sending, unless a type is [at its limit](Cluster::serve).
+    /// their messages in the [order](Cluster::serve) of sending.
     ///
     /// `send` returns the actor's result. It fails with `MailboxError::Closed` if no actor matches, if the
     /// message is not delivered, or if no response arrives within `timeout`. Messages sent with

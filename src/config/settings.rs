@@ -589,9 +589,9 @@ settings! {
     /// Range: 1 KiB to 1 GiB. Default: 32 MiB.
     peer_queue_bytes: usize as Size = 32 << 20 => 1 << 10..=1 << 30;
     /// Total capacity of the send queues for all peers, in bytes. A message to several peers counts once per
-    /// peer. A message that is larger than this limit is accepted only while the queues are empty. Broadcasts
-    /// have a separate limit. A full handler queue still accepts four times this size from senders that have not
-    /// paused yet, and all handler queues together six times.
+    /// peer. A message that is larger than this limit is accepted only while the queues are empty. The
+    /// overflow of `send_all` and large broadcasts each have another limit of this size. A full handler queue still
+    /// accepts four times this size from senders that have not paused yet, and all handler queues together six times.
     ///
     /// Range: 1 KiB to 1 GiB. Default: 64 MiB.
     total_queue_bytes: usize as Size = 64 << 20 => 1 << 10..=1 << 30;

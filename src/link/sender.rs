@@ -3,16 +3,11 @@
 //!
 //! Messages are queued and numbered separately in each lane. Each lane uses one of two carriers. After a reconnect, the
 //! messages that the receiver is missing are sent again.
-//!
-//! An unsent message can be *paused*. It then waits beside its lane, without a number, until it is resumed.
 
 use std::collections::VecDeque;
 
 use super::{Carrier, Lane, ReceivedRange, SentRange};
 use crate::wire::message::Receipt;
-
-/// While messages are paused, each limit of the send buffer grows by `1 / PAUSE_HEADROOM_DIVISOR`.
-const PAUSE_HEADROOM_DIVISOR: usize = 4;
 
 /// The send buffer is full (backpressure). Retry after the peer has acknowledged earlier messages.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -57,13 +52,11 @@ struct SendLane<T> {
     sent: usize,
     /// How many messages in `waiting` have been sent on the current connection.
     sent_on_connection: usize,
-    /// Paused messages, which are not sent until `LinkSender::resume` releases them.
-    paused: VecDeque<(T, usize)>,
 }
 
 impl<T> Default for SendLane<T> {
     fn default() -> Self {
-        Self { waiting: VecDeque::new(), first: 0, sent: 0, sent_on_connection: 0, paused: VecDeque::new() }
+        Self { waiting: VecDeque::new(), first: 0, sent: 0, sent_on_connection: 0 }
     }
 }
 
@@ -105,10 +98,7 @@ impl<T> LinkSender<T> {
 
     /// Returns `true` if no messages are buffered for the given kind of connection.
     pub fn is_empty(&self, carrier: Carrier) -> bool {
-        carrier.lanes().iter().all(|lane| {
-            let queue = &self.lanes[*lane as usize];
-            queue.waiting.is_empty() && queue.paused.is_empty()
-        })
+        carrier.lanes().iter().all(|lane| self.lanes[*lane as usize].waiting.is_empty())
     }
 
     /// Returns `true` if every message sent over the given kind of connection has been acknowledged or
@@ -137,26 +127,11 @@ impl<T> LinkSender<T> {
     }
 
     /// Returns `true` if the send buffer can accept a message of `bytes` bytes.
-    ///
-    /// While any messages are paused, the limits on message count and total size are 25 % higher. Paused
-    /// messages therefore cannot occupy the whole buffer.
     #[inline]
     pub fn has_room(&self, bytes: usize) -> bool {
-        if self.count < self.max && self.bytes + bytes <= self.max_bytes {
-            return true;
-        }
-
-        let has_paused = self.lanes.iter().any(|queue| !queue.paused.is_empty());
-        let with_headroom =
-            |limit: usize| if has_paused { limit + limit / PAUSE_HEADROOM_DIVISOR } else { limit };
-        let max_messages = with_headroom(self.max);
-        let max_bytes = with_headroom(self.max_bytes);
-
         // An empty buffer accepts an oversized message. The buffer then exceeds `max_bytes`, but must still
         // accept messages that add no bytes.
-        let is_exempt_from_size_limit = self.count == 0 || bytes == 0;
-        let size_fits = self.bytes + bytes <= max_bytes || is_exempt_from_size_limit;
-        self.count < max_messages && size_fits
+        self.count < self.max && (self.bytes + bytes <= self.max_bytes || self.count == 0 || bytes == 0)
     }
 
     /// Appends a message of `bytes` bytes to `lane`.
@@ -174,49 +149,9 @@ impl<T> LinkSender<T> {
         Ok(())
     }
 
-    /// Adds a message that is not sent until it is [resumed](Self::resume).
-    ///
-    /// # Errors
-    /// Returns [`SendBufferFull`] and the message if the buffer is full.
-    pub fn push_paused(&mut self, lane: Lane, message: T, bytes: usize) -> Result<(), (SendBufferFull, T)> {
-        // Unlike `has_room`, this allows no headroom, which is reserved for the messages that are not paused.
-        let exceeds_max_bytes = self.bytes + bytes > self.max_bytes && self.count > 0;
-        if self.count >= self.max || exceeds_max_bytes {
-            return Err((SendBufferFull, message));
-        }
-
-        self.count += 1;
-        self.bytes += bytes;
-        self.lanes[lane as usize].paused.push_back((message, bytes));
-        Ok(())
-    }
-
-    /// Holds back the unsent messages for which `should_pause` returns `true`. Other messages continue to be
-    /// sent, and may overtake the paused messages.
-    pub fn pause(&mut self, mut should_pause: impl FnMut(&mut T) -> bool) {
-        for queue in &mut self.lanes {
-            let unsent = queue.waiting.split_off(queue.sent);
-            for (mut message, bytes) in unsent {
-                if should_pause(&mut message) {
-                    queue.paused.push_back((message, bytes));
-                } else {
-                    queue.waiting.push_back((message, bytes));
-                }
-            }
-        }
-    }
-
-    /// Resumes the paused messages for which `should_resume` returns `true`, preserving their order.
-    pub fn resume(&mut self, should_resume: impl Fn(&T) -> bool) {
-        for queue in &mut self.lanes {
-            for (message, bytes) in std::mem::take(&mut queue.paused) {
-                if should_resume(&message) {
-                    queue.waiting.push_back((message, bytes));
-                } else {
-                    queue.paused.push_back((message, bytes));
-                }
-            }
-        }
+    /// Returns the messages that have not been sent on any connection.
+    pub fn unsent(&self) -> impl Iterator<Item = &T> {
+        self.lanes.iter().flat_map(|queue| queue.waiting.range(queue.sent..)).map(|(message, _)| message)
     }
 
     /// Marks the next message for the current connection as sent. Returns the message with its lane and
@@ -357,8 +292,8 @@ impl<T> LinkSender<T> {
         }
     }
 
-    /// Removes the unsent messages, including paused ones, for which `should_remove` returns `true`, and
-    /// passes them to `report`. `should_remove` may be called twice for a message.
+    /// Removes the unsent messages for which `should_remove` returns `true`, and passes them to `report`.
+    /// `should_remove` may be called twice for a message.
     pub fn take_back(
         &mut self,
         mut should_remove: impl FnMut(Lane, &T) -> bool,
@@ -366,28 +301,17 @@ impl<T> LinkSender<T> {
     ) {
         for lane in Lane::ALL {
             let queue = &mut self.lanes[lane as usize];
-            // Rebuild the lane's queues only if they contain a message to remove.
-            let mut candidates = queue.waiting.iter().skip(queue.sent).chain(&queue.paused);
-            if !candidates.any(|(message, _)| should_remove(lane, message)) {
+            // Rebuild the lane's queue only if it contains a message to remove.
+            if !queue.waiting.range(queue.sent..).any(|(message, _)| should_remove(lane, message)) {
                 continue;
             }
 
-            let unsent = queue.waiting.split_off(queue.sent);
-            let paused = std::mem::take(&mut queue.paused);
-            for (message, bytes) in unsent {
+            for (message, bytes) in queue.waiting.split_off(queue.sent) {
                 if should_remove(lane, &message) {
                     self.release(bytes);
                     report(lane, message);
                 } else {
                     self.lanes[lane as usize].waiting.push_back((message, bytes));
-                }
-            }
-            for (message, bytes) in paused {
-                if should_remove(lane, &message) {
-                    self.release(bytes);
-                    report(lane, message);
-                } else {
-                    self.lanes[lane as usize].paused.push_back((message, bytes));
                 }
             }
         }
@@ -402,9 +326,7 @@ impl<T> LinkSender<T> {
             queue.sent = 0;
             queue.sent_on_connection = 0;
 
-            let waiting = std::mem::take(&mut queue.waiting);
-            let paused = std::mem::take(&mut queue.paused);
-            for (index, (message, _)) in waiting.into_iter().chain(paused).enumerate() {
+            for (index, (message, _)) in std::mem::take(&mut queue.waiting).into_iter().enumerate() {
                 let outcome =
                     if index < sent_count { DeliveryOutcome::InDoubt } else { DeliveryOutcome::Unsent };
                 report(lane, message, outcome);
@@ -567,38 +489,6 @@ mod tests {
     }
 
     #[test]
-    fn paused_messages_keep_their_order_while_others_go_on() {
-        let mut out = filled(10);
-        assert_eq!(send(&mut out, 2), [(0, 0), (1, 1)]);
-        out.pause(|m| *m % 2 == 0);
-        assert_eq!(send(&mut out, 3), [(2, 3), (3, 5), (4, 7)]);
-        assert_eq!(
-            out.push_paused(Lane::Ordered, 10, 10),
-            Err((SendBufferFull, 10)),
-            "paused messages cannot exceed the normal limit"
-        );
-        out.push(Lane::Ordered, 11, 10).unwrap();
-        out.push(Lane::Ordered, 13, 10).unwrap();
-        assert_eq!(
-            out.push(Lane::Ordered, 15, 10),
-            Err((SendBufferFull, 15)),
-            "unpaused messages get an extra 25 %"
-        );
-        assert_eq!(send(&mut out, 9), [(5, 9), (6, 11), (7, 13)]);
-        assert!(!out.has_next(Carrier::Main) && !out.is_empty(Carrier::Main));
-        out.acked(Lane::Ordered, 8, &[], |_, _, _| ()).unwrap();
-        assert!(out.is_settled(Carrier::Main) && !out.is_empty(Carrier::Main));
-        let mut back = Vec::new();
-        out.take_back(|_, m| *m == 6, |_, m| back.push(m));
-        out.resume(|m| *m != 8);
-        assert_eq!((back, send(&mut out, 9)), (vec![6], vec![(8, 2), (9, 4)]));
-        let mut reports = Vec::new();
-        out.end(|_, m, s| reports.push((m, s)));
-        let (in_doubt, unsent) = (DeliveryOutcome::InDoubt, DeliveryOutcome::Unsent);
-        assert_eq!(reports, [(2, in_doubt), (4, in_doubt), (8, unsent)]);
-    }
-
-    #[test]
     fn unsent_messages_can_be_taken_back() {
         let mut out = filled(5);
         send(&mut out, 2);
@@ -606,24 +496,13 @@ mod tests {
         out.take_back(|_, m| m % 2 == 1, |_, m| reports.push(m));
         assert_eq!(reports, [3], "message 1 was already sent");
         assert_eq!(out.held(), (4, 40));
+        assert!(out.unsent().eq(&[2, 4]));
         assert_eq!(send(&mut out, 9), [(2, 2), (3, 4)]);
     }
 
     #[test]
-    fn buffer_holds_exactly_its_limit_of_bytes_and_a_quarter_more_while_some_are_paused() {
-        let mut out = filled(1);
-        assert_eq!([990, 991].map(|bytes| out.has_room(bytes)), [true, false]);
-        assert!(out.push_paused(Lane::Ordered, 1, 991).is_err());
-
-        out.push_paused(Lane::Ordered, 1, 990).unwrap();
-        assert_eq!([250, 251].map(|bytes| out.has_room(bytes)), [true, false]);
-    }
-
-    #[test]
-    fn empty_buffer_accepts_one_oversized_paused_message() {
-        let mut out = filled(0);
-        assert_eq!(out.push_paused(Lane::Ordered, 0, 1001), Ok(()));
-        assert_eq!(out.push_paused(Lane::Ordered, 1, 1), Err((SendBufferFull, 1)));
+    fn buffer_holds_exactly_its_limit_of_bytes() {
+        assert_eq!([990, 991].map(|bytes| filled(1).has_room(bytes)), [true, false]);
     }
 
     #[test]

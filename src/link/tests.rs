@@ -20,9 +20,7 @@ fn random_step(rng: &mut Xoshiro256PlusPlus, refusals_in_ten: u32) -> Step {
     match rng.random_range(0..400) {
         0..106 => Step::Push { lane: rng.random(), size: rng.random_range(0..20) },
         106..108 => Step::Push { lane: rng.random(), size: rng.random() },
-        108..113 => Step::Pause { kind: rng.random() },
-        113..120 => Step::Resume { kind: rng.random() },
-        120..136 => Step::Dial { is_bulk: rng.random() },
+        108..136 => Step::Dial { is_bulk: rng.random() },
         136..140 => Step::Disconnect { is_bulk: rng.random(), surviving_frames: rng.random_range(0..8) },
         140 => Step::GiveUp { is_bulk: rng.random() },
         141 => Step::ReplaceLink,

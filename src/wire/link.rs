@@ -15,6 +15,7 @@
 //!   length 7 lane number(8) kind until(8) payload     request with a deadline in the receiver's clock
 //!   length 8 kind schema                              schema of the following messages of this kind
 //!   length 9 trace(16) span(8) flags                  trace context of the next message
+//!   length 10 kind                                    which actor handles this kind?
 //! receiver to sender:
 //!   length 16 lane number(8) { number(8) receipt }    ack of all messages below, listing the rejected ones
 //!   length 17 number(8) lane request(8) how payload   response
@@ -23,21 +24,28 @@
 //!   length 20 kind                                    resume messages of this kind
 //!   length 21 now(8)                                  the receiver's clock in ms
 //!   length 22 kind schema                             the handler's schema, if it differs
+//!   length 23 actor(8)                                answer: the actor with this number
+//!   length 24                                         answer: no actor that it shares with another kind
+//!   length 25                                         answer: none yet, because the receiver is starting
+//!   length 26                                         the answers so far are outdated
 //! both directions:
 //!   length 6 why                                      close, with a refusal code
 //! ```
 //!
 //! [`Frame`] and [`read`] cover the acknowledgements, the responses, and the frames that maintain the connection. The
-//! other frames have types of their own: [`MessageFrame`], [`FlowControl`], [`TypeFrame`] and [`TraceFrame`]. The
-//! `read` function of such a type returns `None` for any other frame, so a receiver tries them in turn.
+//! other frames have types of their own: [`MessageFrame`], [`FlowControl`], [`TypeFrame`], [`TraceFrame`] and
+//! [`ActorFrame`]. The `read` function of such a type returns `None` for any other frame, so a receiver tries them in
+//! turn.
 
 use super::message::{MAX_KIND, Receipt};
 use super::{WireError, take};
 
+mod actor_frame;
 mod handshake;
 mod message_frame;
 mod trace;
 
+pub use self::actor_frame::{ActorFrame, ServedBy};
 pub use self::handshake::{
     Answer, Carrier, ConnectionId, Hello, Lane, Limits, ReceivedRange, SentRange, Welcome,
 };

@@ -418,7 +418,7 @@ impl ClusterBuilder {
 
     /// Registers the handler for messages of type `M` from startup; see [`Cluster::serve`].
     ///
-    /// Use this if a message that arrives right after the join must not fail with `NoHandler`, and
+    /// Use this if the handler must get the casts and broadcasts that arrive right after the join, and
     /// `Cluster::serve` otherwise.
     pub fn serve<M: PeerMessage>(self, to: Recipient<M>) -> Self {
         self.register(Registration::messages(DEFAULT_HANDLER, None, to))

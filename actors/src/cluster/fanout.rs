@@ -15,7 +15,7 @@ use crate::cluster::registration::DEFAULT_HANDLER;
 use crate::messaging::context::MessagingContext;
 use crate::messaging::peer::Peer;
 use crate::messaging::responses::{AwaitedResponse, poll_first};
-use crate::messaging::send_queues::losses;
+use crate::messaging::send_queues::{WhenFull, losses};
 use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::{AskError, Cause, NotSent, SendError, peer_message};
 
@@ -48,12 +48,16 @@ impl Cluster {
     ///
     /// Each member has its own queue, so a slow or dead member does not delay the rest. The result reports
     /// only whether the message was queued. Each refusal is also logged.
+    ///
+    /// If a queue is full, the message waits behind it, up to another
+    /// [`Config::total_queue_bytes`](crate::Config::total_queue_bytes).
     pub fn send_all<M: PeerMessage>(&self, to: Select, msg: &M) -> Fanout {
         // All links share the encoded bytes.
         let encoded = peer_message::encode(msg);
 
         let mut fanout = Fanout::default();
         for peer in self.peers_of(&to) {
+            let peer = peer.into_overflowing(WhenFull::Overflow);
             let result = encoded.clone().and_then(|bytes| peer.queue::<M>(bytes));
             match result {
                 Ok(_) => fanout.queued += 1,
@@ -70,7 +74,7 @@ impl Cluster {
     /// of arrival. This is the usual way to query the cluster (scatter-gather).
     ///
     /// The stream yields one item per member. A member that does not respond before the timeout `within`
-    /// yields [`AskError::Timeout`].
+    /// yields [`AskError::Timeout`]. A starting member that does not serve the type yet yields `NoHandler`.
     ///
     /// The stream does not wait for [unreachable](crate::View::is_unreachable) members. A member that is
     /// already unreachable is skipped, and yields `NotSent::Never(Cause::Unreachable)`. A member that becomes
@@ -114,6 +118,8 @@ pub(super) fn ask_each<M: PeerMessage>(
 ) -> impl Stream<Item = (NodeId, Result<M::Result, AskError>)> + Send + Unpin + use<M> {
     let encoded = peer_message::encode(msg);
     let send_request = |peer: Peer| -> AwaitedResponse<'static, _> {
+        // Each deploy would otherwise slow every query, and starting replicas that ask each other would all wait.
+        let peer = peer.into_impatient();
         let response = peer.request_if_reachable::<M>(encoded.clone(), within);
         (peer.id().clone(), Box::pin(response))
     };

@@ -197,7 +197,8 @@ impl HandleContext {
         let links = self.messaging.links.all();
         let queued_on_links: usize = links.iter().map(|link| link.status().queued).sum();
         metrics.links = links.len() as u64;
-        metrics.links_queued_bytes = self.messaging.links.budget.used() as u64;
+        let budgets = &self.messaging.links.budgets;
+        metrics.links_queued_bytes = (budgets.queues.used() + budgets.overflow_bytes()) as u64;
         metrics.user_messages_waiting = (self.shared.datagrams.len() + queued_on_links) as u64;
 
         let view = self.core.view.borrow().clone();

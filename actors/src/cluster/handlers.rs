@@ -32,15 +32,17 @@ impl Cluster {
     /// The order holds for each actor, whether it is served, exposed or registered, and also for messages to the local
     /// node. Each handler function and each channel counts as a separate actor.
     ///
-    /// - A message can lose its place among other types if its own type has a message over 64 KiB in transit, or if its
-    ///   handler is far behind. Nothing passes a message whose [`Sent`](crate::Sent) has completed.
-    /// - A direct call can pass the messages that are still in a `Recipient`. The `Recipient`s of two addresses, or of
-    ///   an address and a peer, keep no order between them.
-    /// - A response can pass the one-way messages that its handler has sent to the caller.
-    /// - A request over [`Config::max_ordered_size`](crate::Config::max_ordered_size) has no order with the messages
-    ///   that are sent while it is in transit, or with the requests that are still in transit before it.
-    /// - Urgent and bulk types keep their order only within the type; see [`Lane`](crate::peer_messages::Lane). Casts and broadcasts
-    ///   have none.
+    /// - A message waits for the large messages and the backlog ahead of it. If that backlog waits for the message in
+    ///   turn, the backlog fails as stuck. Use another [`Lane`](crate::peer_messages::Lane) for such a type.
+    /// - Urgent and bulk types keep their order only within the type. Casts, broadcasts and responses have none.
+    /// - A `Recipient` keeps its order only with the calls to the same peer, address or name.
+    /// - [`SendTo`](crate::node_actor::SendTo) counts as sent when the `Node` actor handles it.
+    ///
+    /// # Starting replicas
+    /// While a replica is [starting](crate::Phase::Starting), the messages of a type that it does not serve yet wait at
+    /// their senders. They fail with `NoHandler` when the startup ends, or after
+    /// [`Config::link_window`](crate::Config::link_window). The types that have waited together keep their order,
+    /// and other types pass them. Casts, broadcasts, uploads and `ask_all` do not wait.
     ///
     /// # Backpressure
     /// An actor runs as many messages concurrently as it would locally, until it is far behind.

@@ -11,6 +11,7 @@ use tokio::time::{sleep, timeout_at};
 use crate::cluster::handle::HandleContext;
 use crate::context::actor_messages::{ToDelegates, ToQueue, ToState};
 use crate::joining::push_pull_now::push_pull_before_leave;
+use crate::messaging::context::MessagingContext;
 use crate::metrics::{DropReason, StateCounts};
 use crate::public_types::Stopped;
 use crate::public_types::leave_report::LeaveReport;
@@ -123,10 +124,14 @@ impl HandleContext {
         wait_while(deadline, || self.messaging.transfers.has_older_than(first_later_transfer)).await;
     }
 
-    /// Moves the messages of remote `Recipient`s to the send queues. Returns the number of abandoned messages.
+    /// Waits for the messages in remote `Recipient`s and in the overflow. Returns how many it abandons in the former.
     async fn flush_recipients(&self, deadline: Instant) -> u64 {
         let _wait = self.core.waits.begin("the messages in remote recipients".to_owned());
-        let messages = self.messaging.forwarders.flush(deadline).await;
+        let MessagingContext { forwarders, links, .. } = &*self.messaging;
+        let has_messages = forwarders.watch_messages();
+        wait_while(deadline, &has_messages).await;
+        let messages = if has_messages() { forwarders.discard() } else { 0 };
+        wait_while(deadline, || links.budgets.overflow_bytes() > 0).await;
         if messages > 0 {
             self.core.counters.count_drops(DropReason::Undelivered, messages);
             tracing::warn!(

@@ -15,7 +15,7 @@ use crate::cluster::registration::{DEFAULT_HANDLER, Registration};
 use crate::context::actor_messages::WhenAlone;
 use crate::messaging::own_broadcasts::BroadcastSent;
 use crate::messaging::peer::{Peer, Sent};
-use crate::messaging::send_queues::losses;
+use crate::messaging::send_queues::{WhenFull, losses};
 use crate::messaging::subscription::Subscription;
 use crate::public_types::leave_report::LeaveReport;
 use crate::public_types::peer_message::{NoResult, PeerMessage};
@@ -175,8 +175,8 @@ impl<M: PeerMessage> std::fmt::Debug for Serve<M> {
 
 /// Sends a one-way message to a member, which may be this node; see [`Peer::send`].
 ///
-/// Like that method, it fails if the send queue is full. For a burst of thousands of messages, use
-/// [`Peer::recipient`], which waits. The message is serialized on the node's thread, and carries no trace context.
+/// If the send queue is full, the message waits in memory without a limit, as in an actor's mailbox. The message is
+/// serialized on the node's thread, and carries no trace context.
 #[derive(Clone, Debug)]
 pub struct SendTo<M> {
     /// The member whose handler receives the message.
@@ -190,6 +190,8 @@ impl<M: PeerMessage> Message for SendTo<M> {
 }
 
 /// Broadcasts a message to all other members; see [`Cluster::broadcast`](crate::Cluster::broadcast).
+///
+/// No limit applies to the large broadcasts of this message that are in flight.
 #[derive(Clone, Debug)]
 pub struct BroadcastMessage<M> {
     /// The message, which is serialized on the node's thread.
@@ -351,7 +353,8 @@ impl<M: PeerMessage> Handler<SendTo<M>> for Node {
     type Result = Result<Sent, SendError>;
 
     fn handle(&mut self, request: SendTo<M>, _: &mut Context<Self>) -> Self::Result {
-        let peer = Peer::new(request.to, self.node.messaging.clone());
+        let peer =
+            Peer::new(request.to, self.node.messaging.clone()).into_overflowing(WhenFull::AlwaysOverflow);
         let result = queue_guarded(request.message, |message| peer.send(message));
         result.inspect_err(|error| losses::report_unchecked(&self.node.core, peer.id(), M::KIND, error))
     }
@@ -362,8 +365,9 @@ impl<M: PeerMessage<Result: NoResult>> Handler<BroadcastMessage<M>> for Node {
 
     fn handle(&mut self, request: BroadcastMessage<M>, _: &mut Context<Self>) -> Self::Result {
         let HandleContext { core, messaging, .. } = &*self.node;
-        let result =
-            queue_guarded(request.message, |message| messaging.broadcast_message(message, WhenAlone::Hold));
+        let result = queue_guarded(request.message, |message| {
+            messaging.broadcast_message(message, WhenAlone::Hold, WhenFull::AlwaysOverflow)
+        });
         result.inspect_err(|error| losses::report_unchecked_broadcast(core, M::KIND, error))
     }
 }

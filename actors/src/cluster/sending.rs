@@ -12,6 +12,7 @@ use crate::context::actor_messages::{AfterPing, ToDetector, WhenAlone};
 use crate::context::datagrams::{Target, UntypedDatagram};
 use crate::messaging::own_broadcasts::{Broadcast, BroadcastSent};
 use crate::messaging::peer::Peer;
+use crate::messaging::send_queues::WhenFull;
 use crate::public_types::SendError;
 use crate::public_types::peer_message::{NoResult, PeerMessage};
 
@@ -110,7 +111,7 @@ impl Cluster {
     /// - [`SendError::TooLarge`] if the payload exceeds
     ///   [`Config::max_message_size`](crate::Config::max_message_size), or the broadcast's names are too
     ///   long.
-    /// - [`SendError::Full`] if the node is overloaded.
+    /// - [`SendError::Full`] if the node is overloaded, or too many large broadcasts are in flight.
     /// - [`SendError::Stopped`] if the node has stopped.
     #[doc(alias = "GetBroadcasts", alias = "QueueBroadcast", alias = "TransmitLimitedQueue")]
     pub fn broadcast_bytes(&self, broadcast: Broadcast) -> Result<BroadcastSent, SendError> {
@@ -129,10 +130,9 @@ impl Cluster {
     ///
     /// A message of up to [`Config::gossiped_broadcast_size`](crate::Config::gossiped_broadcast_size) bytes
     /// travels in datagrams: the members form a ring, and each receiver relays the message to a segment of
-    /// that ring. A larger message is sent to each member over its link. At most 256 large broadcasts,
-    /// totalling [`Config::peer_queue_bytes`](crate::Config::peer_queue_bytes), may be in flight. Beyond
-    /// that, the returned [`BroadcastSent`] resolves to `Never(Busy)`. A broadcast is in flight until every member has
-    /// it, so one unreachable member can use up that limit. A topic has no such limit.
+    /// that ring. A larger message is sent to each member over its link. Large broadcasts of up to
+    /// [`Config::total_queue_bytes`](crate::Config::total_queue_bytes) may be in flight. A broadcast is in flight until
+    /// every member has it, so one unreachable member can use up that limit. A topic has no such limit.
     ///
     /// A node that knows no other member, not even a dead or left member, holds its broadcasts until it has a
     /// peer. It holds the newest broadcasts that fit into
@@ -144,9 +144,9 @@ impl Cluster {
     /// - [`SendError::TooLarge`] if the message exceeds
     ///   [`Config::max_message_size`](crate::Config::max_message_size).
     /// - [`SendError::Encode`] if the message cannot be encoded.
-    /// - [`SendError::Full`] if the node is overloaded.
+    /// - [`SendError::Full`] if the node is overloaded, or too many large broadcasts are in flight.
     /// - [`SendError::Stopped`] if the node has stopped.
     pub fn broadcast<M: PeerMessage<Result: NoResult>>(&self, msg: &M) -> Result<BroadcastSent, SendError> {
-        self.node().messaging.broadcast_message(msg, WhenAlone::Hold)
+        self.node().messaging.broadcast_message(msg, WhenAlone::Hold, WhenFull::Overflow)
     }
 }

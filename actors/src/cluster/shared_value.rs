@@ -21,6 +21,7 @@ use crate::cluster::registration::{DEFAULT_HANDLER, Registration};
 use crate::context::actor_messages::WhenAlone;
 use crate::context::state_holders::{Deliver, StateHolders};
 use crate::messaging::peer::Peer;
+use crate::messaging::send_queues::WhenFull;
 use crate::metrics::DropReason;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::PeerMessage;
@@ -395,6 +396,7 @@ impl<T: SharedValue> Message for Change<T> {
 
 impl<T: SharedValue> PeerMessage for Change<T> {
     const KIND: &'static str = T::KEY;
+    const IS_LIBRARY: bool = true;
 }
 
 /// The actor that replicates a `Shared` value between this node and its peers.
@@ -434,7 +436,10 @@ impl<T: SharedValue> SharedValueActor<T> {
     fn broadcast(&self, changes: Vec<Bytes>) -> bool {
         let Ok(Some(merged)) = catch(|| merge_changes::<T>(changes)) else { return false };
         let message_type = MessageType::of::<Change<T>>();
-        self.node.messaging.broadcast_checked(&message_type, merged, WhenAlone::Discard).is_ok()
+        self.node
+            .messaging
+            .broadcast_checked(&message_type, merged, WhenAlone::Discard, WhenFull::Overflow)
+            .is_ok()
     }
 }
 

@@ -1,19 +1,21 @@
 //! Sends messages to numbered handlers, in encoded form, or without the usual logs.
 
 use std::io;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_core::Stream;
 use memberlist_protocol::link::{Carrier, Limits};
 
 use crate::context::actor_messages::WhenAlone;
-use crate::public_types::peer_message::check_numbered;
+use crate::messaging::send_queues::WhenFull;
+use crate::public_types::peer_message::{check_numbered, encode};
 use crate::{AskError, BroadcastSent, Cluster, NodeId, Peer, PeerMessage, SendError, Sent, Stopped};
 
-pub use crate::messaging::forwarder::{Forward, Forwarded, Waiting};
+pub use crate::messaging::forwarder::{Destination, Forward, Forwarded, Waiting};
 pub use crate::messaging::outcome::UnseenFailures;
 pub use crate::messaging::peer::send_wait;
-pub use crate::messaging::recipients::{failure_since, is_at_limit};
+pub use crate::messaging::recipients::backlog;
 pub use crate::public_types::link_observer::LinkObserver;
 
 /// Returns a handle that sends to the member's handler with this `number`, always over the link. The number 0 selects
@@ -83,7 +85,7 @@ pub fn max_ordered(peer: &Peer) -> usize {
     local_max.min(peer_max)
 }
 
-/// Returns a `Recipient` whose messages are passed to `target` on the node's thread.
+/// Returns a `Recipient` whose messages are passed to `target`.
 ///
 /// # Errors
 /// Returns [`Stopped`] if the node has stopped.
@@ -95,12 +97,31 @@ pub fn recipient<M: PeerMessage<Result: Send>>(
     node.messaging.forwarders.recipient(&node.shared, target)
 }
 
+/// Queues the messages in the `Recipient`s of a registered `name`, which must precede a direct call of this `kind`.
+pub fn forward_earlier(cluster: &Cluster, name: &str, kind: &'static str) {
+    cluster.node().messaging.forwarders.forward_earlier(kind, || Destination::Name(name.into()));
+}
+
+/// Returns a handle whose messages overflow without a limit if the queue is full.
+pub fn overflowing(peer: Peer) -> Peer {
+    peer.into_overflowing(WhenFull::AlwaysOverflow)
+}
+
+/// Works like [`Peer::ask`], but queues the request during this call.
+pub fn request<M: PeerMessage>(
+    peer: &Peer,
+    msg: &M,
+    timeout: Duration,
+) -> impl Future<Output = Result<M::Result, AskError>> + Send + use<M> {
+    peer.request::<M>(encode(msg), timeout)
+}
+
 /// Broadcasts a message like [`Cluster::broadcast`], but does not hold it for the node's first peer.
 ///
 /// # Errors
 /// Returns the same errors as [`Cluster::broadcast`].
 pub fn broadcast_now<M: PeerMessage>(cluster: &Cluster, msg: &M) -> Result<BroadcastSent, SendError> {
-    cluster.node().messaging.broadcast_message(msg, WhenAlone::Discard)
+    cluster.node().messaging.broadcast_message(msg, WhenAlone::Discard, WhenFull::Overflow)
 }
 
 /// Sets the observer of the node's links, unless the node already has one.

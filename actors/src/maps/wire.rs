@@ -73,6 +73,7 @@ pub(crate) struct Greet {
 
 impl PeerMessage for Greet {
     const KIND: &'static str = "memberlist.map.greet/1";
+    const IS_LIBRARY: bool = true;
     const LANE: Lane = Lane::Bulk;
 }
 
@@ -98,6 +99,7 @@ pub(crate) struct Announce {
 
 impl PeerMessage for Announce {
     const KIND: &'static str = "memberlist.map.announce/1";
+    const IS_LIBRARY: bool = true;
 }
 
 /// Requests one page of the writes that differ between two copies of a map: the requester's copy and the
@@ -126,6 +128,7 @@ pub(crate) struct Fetch {
 
 impl PeerMessage for Fetch {
     const KIND: &'static str = "memberlist.map.fetch/1";
+    const IS_LIBRARY: bool = true;
     const LANE: Lane = Lane::Bulk;
 }
 
@@ -149,6 +152,7 @@ pub(crate) struct Push {
 
 impl PeerMessage for Push {
     const KIND: &'static str = "memberlist.map.push/1";
+    const IS_LIBRARY: bool = true;
 }
 
 /// A broadcast of the sender's writes to the maps that have too many holders for a [`Push`] to each.
@@ -158,6 +162,7 @@ pub(crate) struct Changes(pub(super) Vec<MapChanges>);
 
 impl PeerMessage for Changes {
     const KIND: &'static str = "memberlist.writes/1";
+    const IS_LIBRARY: bool = true;
 }
 
 #[derive(Serialize, Deserialize)]
@@ -178,6 +183,7 @@ pub(crate) struct Confirm {
 
 impl PeerMessage for Confirm {
     const KIND: &'static str = "memberlist.map.confirm/1";
+    const IS_LIBRARY: bool = true;
 }
 
 /// Asks which writes the responder's copy of the map accepts. The response is `None` unless the member has a
@@ -190,6 +196,7 @@ pub(crate) struct GetLimits {
 
 impl PeerMessage for GetLimits {
     const KIND: &'static str = "memberlist.map.limits/1";
+    const IS_LIBRARY: bool = true;
 }
 
 /// The response to [`GetLimits`].
@@ -223,6 +230,7 @@ pub(crate) struct Compare {
 
 impl PeerMessage for Compare {
     const KIND: &'static str = "memberlist.map.compare/1";
+    const IS_LIBRARY: bool = true;
     const LANE: Lane = Lane::Bulk;
 }
 
@@ -243,6 +251,7 @@ pub(crate) struct FetchKept(pub(super) Fetch, pub(super) Cutoffs);
 
 impl PeerMessage for FetchKept {
     const KIND: &'static str = "memberlist.map.fetch_kept/1";
+    const IS_LIBRARY: bool = true;
     const LANE: Lane = Lane::Bulk;
 }
 
@@ -257,6 +266,7 @@ pub(crate) struct LookUp {
 
 impl PeerMessage for LookUp {
     const KIND: &'static str = "memberlist.map.look_up/1";
+    const IS_LIBRARY: bool = true;
 }
 
 /// The response to [`Push`] and [`Confirm`].

@@ -13,9 +13,13 @@ use crate::context::actor_messages::{BroadcastRequest, ToQueue, WhenAlone};
 use crate::messaging::broadcasts::{encode_header, is_gossiped};
 use crate::messaging::context::MessagingContext;
 use crate::messaging::requests::Outcome;
+use crate::messaging::send_queues::WhenFull;
+use crate::messaging::send_queues::budget::{BroadcastBytes, ENTRY_BYTES};
+use crate::metrics::DropReason;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::{self, PeerMessage};
 use crate::public_types::{NotSent, SendError};
+use crate::runtime::{LogLine, log};
 
 /// Maximum combined length of a broadcast's name and the names in its `replaces` list, in bytes. One extra
 /// byte is counted for each name.
@@ -92,7 +96,7 @@ impl MessagingContext {
         broadcast: Broadcast,
     ) -> Result<BroadcastSent, SendError> {
         self.shared.check_kind(kind)?;
-        self.queue_broadcast(kind.into(), broadcast, WhenAlone::Discard)
+        self.queue_broadcast(kind.into(), broadcast, WhenAlone::Discard, WhenFull::Overflow)
     }
 
     /// Like [`broadcast`](Self::broadcast), but a node that has not joined yet holds the broadcast until it has.
@@ -102,7 +106,7 @@ impl MessagingContext {
         broadcast: Broadcast,
     ) -> Result<BroadcastSent, SendError> {
         self.shared.check_kind(kind)?;
-        self.queue_broadcast(kind.into(), broadcast, WhenAlone::Hold)
+        self.queue_broadcast(kind.into(), broadcast, WhenAlone::Hold, WhenFull::Overflow)
     }
 
     /// Queues a typed broadcast. See [`Cluster::broadcast`](crate::Cluster::broadcast).
@@ -110,10 +114,11 @@ impl MessagingContext {
         &self,
         message: &M,
         when_alone: WhenAlone,
+        when_full: WhenFull,
     ) -> Result<BroadcastSent, SendError> {
         peer_message::check_tagged::<M>();
         let bytes = peer_message::encode(message)?;
-        self.broadcast_checked(&MessageType::of::<M>(), bytes, when_alone)
+        self.broadcast_checked(&MessageType::of::<M>(), bytes, when_alone, when_full)
     }
 
     /// Queues a broadcast, tagged with the fingerprint of its type.
@@ -122,9 +127,10 @@ impl MessagingContext {
         message_type: &MessageType,
         bytes: Bytes,
         when_alone: WhenAlone,
+        when_full: WhenFull,
     ) -> Result<BroadcastSent, SendError> {
         let wire_kind = self.shared.wire_kind(message_type, None)?;
-        self.queue_broadcast(wire_kind.to_owned().into(), Broadcast::new(bytes), when_alone)
+        self.queue_broadcast(wire_kind.to_owned().into(), Broadcast::new(bytes), when_alone, when_full)
     }
 
     fn queue_broadcast(
@@ -132,6 +138,7 @@ impl MessagingContext {
         kind: Cow<'static, str>,
         Broadcast { bytes, name, replaces }: Broadcast,
         when_alone: WhenAlone,
+        when_full: WhenFull,
     ) -> Result<BroadcastSent, SendError> {
         let origin = self.core.view().local().id.clone();
         let message = UserBroadcast { origin, id: self.core.next_id(), kind, bytes };
@@ -147,9 +154,14 @@ impl MessagingContext {
             return Err(SendError::TooLarge { len: message.bytes.len(), max: max_payload_len });
         }
 
+        let gossiped = is_gossiped(&self.shared, &message);
+        let is_limited = when_full != WhenFull::AlwaysOverflow;
+        let reserved = if is_limited && !gossiped { Some(self.reserve_large(&message)?) } else { None };
+
         let (outcome_sender, outcome_receiver) = oneshot::channel();
         let request = BroadcastRequest {
-            gossiped: is_gossiped(&self.shared, &message),
+            gossiped,
+            reserved,
             name: name.map(Arc::from),
             replaces,
             message,
@@ -157,7 +169,25 @@ impl MessagingContext {
             responder: outcome_sender,
             unsent_token: self.broadcasts.clone(),
         };
-        self.shared.mailboxes.queue.command(ToQueue::Broadcast(Box::new(request)))?;
+        let inbox = &self.shared.mailboxes.queue;
+        let request = ToQueue::Broadcast(Box::new(request));
+        if is_limited && gossiped {
+            inbox.command(request)?
+        } else {
+            inbox.push_unbounded(request)?
+        }
         Ok(BroadcastSent(Outcome::new(outcome_receiver, &self.core)))
+    }
+
+    /// Reserves the memory for a large broadcast, and for its entry in the queue of each member.
+    fn reserve_large(&self, message: &UserBroadcast) -> Result<BroadcastBytes, SendError> {
+        let bytes = message.bytes.len() + ENTRY_BYTES * self.core.view.borrow().alive_count();
+        self.links.budgets.reserve_broadcast(bytes).ok_or_else(|| {
+            self.core.counters.count_drop(DropReason::NoRoom);
+            let warning = "large broadcast refused: earlier ones still wait for a slow or unreachable member, and fill \
+                total_queue_bytes; use a topic instead";
+            log!(self.core, LogLine::LargeBroadcastRefused, warn, "{warning}");
+            SendError::Full
+        })
     }
 }

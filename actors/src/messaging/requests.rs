@@ -16,18 +16,38 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::messaging::context::MessagingContext;
+use crate::messaging::forwarder::Destination;
 use crate::messaging::message_bytes::MessageBytes;
 use crate::messaging::outcome::lost;
 use crate::messaging::send_queues::delivery::DeliveryReport;
 use crate::messaging::send_queues::waiters::RETRY_INTERVAL;
-use crate::messaging::send_queues::{MessageKind, OutboundMessage, WhenFull};
+use crate::messaging::send_queues::{Link, MessageKind, Order, OutboundMessage, WhenFull};
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::{self, PeerMessage};
 use crate::public_types::{AskError, NotSent, SendError};
 use crate::runtime::{Core, after};
 
 /// The pending response to a request.
-pub(crate) type Response = oneshot::Receiver<Result<MessageBytes, AskError>>;
+pub(crate) struct Response {
+    receiver: oneshot::Receiver<Result<MessageBytes, AskError>>,
+    link: Arc<Link>,
+    handler_number: u64,
+}
+
+/// How a handle sends its messages.
+#[derive(Clone, Copy)]
+pub(crate) struct SendMode {
+    /// See [`HandlerName::number`].
+    pub(crate) handler_number: u64,
+    pub(crate) when_full: WhenFull,
+    /// The order of the application's messages.
+    pub(crate) order: Order,
+}
+
+impl SendMode {
+    pub(crate) const DEFAULT: Self =
+        Self { handler_number: 0, when_full: WhenFull::Fail, order: Order::Actor };
+}
 
 impl MessagingContext {
     /// Sends a request to a peer's default handler, and waits for the response.
@@ -49,10 +69,9 @@ impl MessagingContext {
         request: Bytes,
         timeout: Duration,
     ) -> Result<M::Result, AskError> {
-        let handler = HandlerName::of(M::KIND);
         let deadline = after(timeout).into();
         let response = self
-            .queue_request::<M>(peer, handler, request.into(), deadline, WhenFull::Fail, None)
+            .queue_request::<M>(peer, SendMode::DEFAULT, request.into(), deadline, None)
             .map_err(AskError::Send)?;
         self.response::<M>(response, deadline).await
     }
@@ -61,40 +80,51 @@ impl MessagingContext {
     pub(crate) fn queue_request<M: PeerMessage>(
         &self,
         peer: &NodeId,
-        handler: HandlerName<'static>,
+        SendMode { handler_number, when_full, order }: SendMode,
         bytes: MessageBytes,
         deadline: Instant,
-        when_full: WhenFull,
         trace: Option<TraceContext>,
     ) -> Result<Response, SendError> {
+        let handler = HandlerName { kind: M::KIND, number: handler_number };
         let lane = self.lane_for(peer, handler, M::LANE, bytes.len())?;
         let link = self.link_to(peer)?;
+        if !M::IS_LIBRARY {
+            self.forwarders.forward_earlier(M::KIND, || Destination::Handler(peer.clone(), handler_number));
+        }
 
-        let (responder, response) = oneshot::channel();
-        let request = OutboundMessage {
-            trace: trace.map(Box::new),
-            kind: MessageKind::Ask(handler, deadline.into_std()),
-            find_type: Some(MessageType::of::<M>),
-            bytes,
-            report: DeliveryReport::Ask(Some(responder)),
-            position: 0,
-            when_full,
-        };
+        let (responder, receiver) = oneshot::channel();
+        let kind = MessageKind::Ask(handler, deadline.into_std());
+        let mut request = OutboundMessage::new(kind, bytes, DeliveryReport::Ask(Some(responder)));
+        request.trace = trace.map(Box::new);
+        request.find_type = Some(MessageType::of::<M>);
+        request.when_full = when_full;
+        request.order = if M::IS_LIBRARY { Order::Connection } else { order };
         link.send(&self.core, lane, request).map_err(|(error, _report)| error)?;
-        Ok(response)
+        Ok(Response { receiver, link, handler_number })
     }
 
     /// Waits for the response to a queued request, and decodes it.
     pub(crate) async fn response<M: PeerMessage>(
         &self,
-        response: Response,
+        mut response: Response,
         deadline: Instant,
     ) -> Result<M::Result, AskError> {
-        match self.core.timers.response_until(deadline, response).await {
+        match self.core.timers.response_until(deadline, &mut response.receiver).await {
             Some(Ok(Ok(bytes))) => peer_message::decode_result::<M>(&bytes),
             Some(Ok(Err(error))) => Err(error),
             Some(Err(_channel_closed)) => Err(AskError::NotSent(lost(&self.core.stopped))),
-            None => Err(AskError::Timeout),
+            None => Err(self.withdraw(response, M::KIND, deadline)),
+        }
+    }
+
+    /// Returns the error for a request without a response at its deadline. If it is still unsent, it never will be.
+    #[cold]
+    fn withdraw(&self, mut response: Response, kind: &'static str, deadline: Instant) -> AskError {
+        let handler = HandlerName { kind, number: response.handler_number };
+        response.link.expire_requests(&self.core, handler, deadline.into_std());
+        match response.receiver.try_recv() {
+            Ok(Err(error)) => error,
+            _ => AskError::Timeout,
         }
     }
 
@@ -120,7 +150,7 @@ impl MessagingContext {
             loop {
                 // These futures see all notifications from their creation onwards, so they precede the attempt.
                 let freed_in_link = pin!(link.capacity_freed.notified());
-                let freed_in_budget = pin!(self.links.budget.capacity_freed.notified());
+                let freed_in_budget = pin!(self.links.budgets.queues.capacity_freed.notified());
                 match try_queue() {
                     Err(SendError::Full) => turn.found_queue_full(),
                     result => return result,

@@ -52,7 +52,7 @@ drop_reasons! {
     PacketStreamLost "packets_out" "packet_stream_lost"
     /// A packet stream was not opened or not accepted, because too many were open.
     TooManyPacketStreams "streams" "too_many_packet_streams"
-    /// A message was too large for any packet.
+    /// A message was too large for any packet, or too many large broadcasts were in flight.
     NoRoom "broadcasts" "no_room"
     /// A membership update or broadcast was evicted to make room for newer entries.
     Pruned "broadcasts" "pruned"

@@ -135,6 +135,11 @@ pub trait PeerMessage:
     /// For a derived `KIND`, the library or binary that defines the type.
     #[doc(hidden)]
     const DERIVED_IN: Option<&'static str> = None;
+
+    /// Whether this is one of the library's own types. They keep only the order within their handler, and do not wait
+    /// for a starting replica, because their senders act on `NoHandler`.
+    #[doc(hidden)]
+    const IS_LIBRARY: bool = false;
 }
 
 impl<T: PeerMessage> PeerMessage for Json<T> {

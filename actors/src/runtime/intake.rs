@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 
 use memberlist_protocol::membership::{NodeId, Phase};
+use tokio::sync::Notify;
 
 use super::Core;
 use crate::metrics::DropReason;
@@ -31,6 +32,8 @@ pub(crate) struct Intake {
     /// Counts the nested requests by its reference count: each [`NestedRequest`] holds a clone.
     nested_token: Arc<()>,
     has_handlers: AtomicBool,
+    /// Notified when a default handler has been added, and when the startup has ended.
+    pub(crate) handlers_changed: Arc<Notify>,
 }
 
 /// Marks a request that a leaving node has sent to itself, for as long as that request is unfinished.
@@ -116,6 +119,7 @@ impl Intake {
 
     pub(crate) fn note_started(&self) {
         self.has_started.store(true, SeqCst);
+        self.handlers_changed.notify_waiters();
     }
 
     pub(crate) fn note_handler(&self) {

@@ -32,7 +32,7 @@ pub struct Survey<T> {
 /// fields.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "String")]
-#[peer_message(kind = "memberlist.data/1")]
+#[peer_message(library, kind = "memberlist.data/1")]
 pub(crate) struct AskData {
     /// The [`Status::SUBJECT`] of the requested kind of data.
     pub(super) subject: String,

@@ -29,6 +29,7 @@ pub struct Append {
 
 impl PeerMessage for Append {
     const KIND: &'static str = "raft.append/1";
+    const IS_LIBRARY: bool = true;
     const LANE: Lane = Lane::Bulk;
 }
 
@@ -62,6 +63,7 @@ pub struct Heartbeat(pub Append);
 
 impl PeerMessage for Heartbeat {
     const KIND: &'static str = "raft.heartbeat/1";
+    const IS_LIBRARY: bool = true;
     const LANE: Lane = Lane::Urgent;
 }
 
@@ -124,6 +126,7 @@ pub struct RequestVote {
 
 impl PeerMessage for RequestVote {
     const KIND: &'static str = "raft.vote/1";
+    const IS_LIBRARY: bool = true;
     const LANE: Lane = Lane::Urgent;
 }
 
@@ -181,6 +184,7 @@ pub(super) struct Transfer {
 
 impl PeerMessage for Transfer {
     const KIND: &'static str = "raft.transfer/1";
+    const IS_LIBRARY: bool = true;
     const LANE: Lane = Lane::Urgent;
 }
 
@@ -199,6 +203,7 @@ pub struct Install {
 
 impl PeerMessage for Install {
     const KIND: &'static str = "raft.snapshot/1";
+    const IS_LIBRARY: bool = true;
 }
 
 /// Asks a voter with an empty log whether it has seen signs that the group already existed.
@@ -208,5 +213,6 @@ pub(super) struct HasSeenGroup;
 
 impl PeerMessage for HasSeenGroup {
     const KIND: &'static str = "raft.seen/1";
+    const IS_LIBRARY: bool = true;
     const LANE: Lane = Lane::Urgent;
 }

@@ -43,6 +43,7 @@ impl Message for Check {
 
 impl PeerMessage for Check {
     const KIND: &'static str = "services.rate-limit.check/1";
+    const IS_LIBRARY: bool = true;
 }
 
 /// The time after which the receiver no longer handles a [`Transfer`].
@@ -77,6 +78,7 @@ impl Message for Transfer {
 
 impl PeerMessage for Transfer {
     const KIND: &'static str = "services.rate-limit.transfer/1";
+    const IS_LIBRARY: bool = true;
 }
 
 /// Makes a replica forget all that it knows of a key.
@@ -92,4 +94,5 @@ impl Message for Reset {
 
 impl PeerMessage for Reset {
     const KIND: &'static str = "services.rate-limit.reset/1";
+    const IS_LIBRARY: bool = true;
 }

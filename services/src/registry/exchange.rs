@@ -78,7 +78,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// `known`, or all nodes if `of_all` is set.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Missing")]
-#[peer_message(kind = "services.pull/1")]
+#[peer_message(library, kind = "services.pull/1")]
 pub(crate) struct Pull {
     known: Vec<NodeVersion>,
     of_all: bool,
@@ -96,13 +96,13 @@ pub(crate) struct Missing {
 /// push/pull exchange.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
-#[peer_message(kind = "services.digest/1")]
+#[peer_message(library, kind = "services.digest/1")]
 struct Digest(Vec<NodeVersion>);
 
 /// Asks a node how long one of its topic hubs has been open. The field is the hub's registration number.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Option<Duration>")]
-#[peer_message(kind = "services.open_for/1")]
+#[peer_message(library, kind = "services.open_for/1")]
 pub(crate) struct OpenFor(pub(crate) u64);
 
 /// Starts the actor that replicates the registry. The actor runs on the node's thread.

@@ -59,12 +59,12 @@ impl<M> fmt::Debug for Service<M> {
 }
 
 /// A guard that counts a request as in flight to an actor. Dropping the guard decrements the actor's count.
-struct InFlightGuard {
+pub(super) struct InFlightGuard {
     entry: Arc<Entry>,
 }
 
 impl InFlightGuard {
-    fn new(entry: &Arc<Entry>) -> Self {
+    pub(super) fn new(entry: &Arc<Entry>) -> Self {
         entry.in_flight.fetch_add(1, Relaxed);
         Self { entry: entry.clone() }
     }
@@ -146,6 +146,7 @@ impl<M: PeerMessage> Service<M> {
     /// Returns a [`Peer`] handle that sends messages to this actor.
     pub(super) fn peer(&self) -> Result<Peer, SendError> {
         let node = self.services.node.upgrade().ok_or(SendError::Stopped)?;
+        internal::forward_earlier(&node, self.entry.name(), M::KIND);
 
         // Compare names only, because local actors keep running when this node becomes a new instance.
         let is_local = self.entry.node.name() == node.view().local().name();

@@ -61,6 +61,7 @@ impl Message for JobCommand {
 
 impl PeerMessage for JobCommand {
     const KIND: &'static str = "memberlist.job-command/1";
+    const IS_LIBRARY: bool = true;
 }
 
 /// A command on its way to the job's thread.

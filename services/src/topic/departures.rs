@@ -28,7 +28,7 @@ const MAX_FINISHED: usize = 4096;
 /// The last message of a leaving node.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
-#[peer_message(kind = "services.finished/1")]
+#[peer_message(library, kind = "services.finished/1")]
 pub(super) enum Finished {
     /// The sender has delivered all messages to the receiver's hubs that it knows.
     Delivered {

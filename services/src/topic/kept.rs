@@ -22,7 +22,7 @@ pub(super) const RETAINS_LABEL: &str = "keeps";
 /// messages itself.
 #[derive(Clone, Copy, Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
-#[peer_message(kind = "services.keeps_last/1")]
+#[peer_message(library, kind = "services.keeps_last/1")]
 pub(super) struct KeepsLast {
     /// The [epoch](Position::epoch) of the publisher's sequence numbers.
     pub(super) epoch: u64,

@@ -28,7 +28,7 @@ const LATEST_TIME: u64 = u64::MAX;
 /// Asks a node when it published the messages that it retains for a topic.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Option<Ages>")]
-#[peer_message(kind = "services.ages/1")]
+#[peer_message(library, kind = "services.ages/1")]
 pub(super) struct GetAges {
     pub(super) topic: Arc<str>,
     pub(super) kind: String,

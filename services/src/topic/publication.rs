@@ -83,6 +83,7 @@ impl<M: 'static> Message for Publication<M> {
 
 impl<M: Encoding> PeerMessage for Publication<M> {
     const KIND: &'static str = "services.publication/1";
+    const IS_LIBRARY: bool = true;
 }
 
 /// The size, in bytes, of the buffer into which the short messages of a busy topic are encoded. Sharing one

@@ -24,9 +24,6 @@ pub(super) const MAX_REFUSED: usize = 8;
 /// The sender's limit on the total size of its messages.
 pub(super) const MAX_BYTES: usize = 1000;
 
-/// Number of message kinds. A message's kind is its ID modulo this constant.
-const KINDS: u32 = 3;
-
 /// An action of one end or of the network.
 ///
 /// Every value is valid, because the model reduces each number to its range. `connection` is an index into
@@ -47,8 +44,6 @@ pub(super) enum Step {
     DeliverToReceiver { connection: u8, repeats: u8, receipt: u8 },
     Acknowledge { connection: u8 },
     DeliverToSender { connection: u8, repeats: u8 },
-    Pause { kind: u8 },
-    Resume { kind: u8 },
 }
 
 /// How often a message is written. A real connection never drops or duplicates frames, but a bug in the
@@ -208,11 +203,8 @@ pub(super) struct Model {
     outcomes: Outcomes,
     /// The receiver's decision about each message.
     handled: BTreeMap<u32, Receipt>,
-    /// The last handled message of each kind, per link and lane.
-    last_handled: BTreeMap<(u64, Lane), [Option<u32>; KINDS as usize]>,
-    /// Whether each kind is paused.
-    is_paused: [bool; KINDS as usize],
-    has_ever_paused: bool,
+    /// The last handled message of each link and lane.
+    last_handled: BTreeMap<(u64, Lane), u32>,
 }
 
 impl Model {
@@ -230,8 +222,6 @@ impl Model {
             outcomes: Outcomes::default(),
             handled: BTreeMap::new(),
             last_handled: BTreeMap::new(),
-            is_paused: [false; KINDS as usize],
-            has_ever_paused: false,
         }
     }
 
@@ -240,10 +230,7 @@ impl Model {
         for step in steps {
             self.step(*step);
             self.remove_finished_connections();
-
-            // While some kinds are paused, the sender allows extra capacity for the remaining kinds.
-            let limit = |max: usize| if self.has_ever_paused { max + max / 4 } else { max };
-            self.outcomes.check_pending(&self.sender, limit(self.max_messages), limit(MAX_BYTES));
+            self.outcomes.check_pending(&self.sender, self.max_messages, MAX_BYTES);
         }
 
         self.drain(final_receipt);
@@ -279,17 +266,6 @@ impl Model {
             Step::DeliverToSender { connection, repeats } => {
                 self.repeat(connection, repeats % 8, Self::deliver_to_sender);
             }
-            Step::Pause { kind } => {
-                let kind = u32::from(kind) % KINDS;
-                self.is_paused[kind as usize] = true;
-                self.has_ever_paused = true;
-                self.sender.pause(|id| *id % KINDS == kind);
-            }
-            Step::Resume { kind } => {
-                let kind = u32::from(kind) % KINDS;
-                self.is_paused[kind as usize] = false;
-                self.sender.resume(|id| id % KINDS == kind);
-            }
         }
     }
 
@@ -314,14 +290,9 @@ impl Model {
 
     fn push(&mut self, lane: Lane, size: usize) {
         let id = self.outcomes.next_id();
-        let is_queued = if self.is_paused[(id % KINDS) as usize] {
-            self.sender.push_paused(lane, id, size).is_ok()
-        } else {
-            let has_room = self.sender.has_room(size);
-            assert_eq!(self.sender.push(lane, id, size).is_ok(), has_room);
-            has_room
-        };
-        if is_queued {
+        let has_room = self.sender.has_room(size);
+        assert_eq!(self.sender.push(lane, id, size).is_ok(), has_room);
+        if has_room {
             self.queued.push((self.link, lane));
             self.outcomes.add(size);
         }
@@ -445,12 +416,8 @@ impl Model {
             assert_eq!(outcome, DeliveryOutcome::InDoubt, "{id} was handled after a definite outcome");
         }
 
-        // Other kinds may overtake a paused kind. Until the first pause, the whole lane is in order.
-        let last_ids = self.last_handled.entry(self.queued[id as usize]).or_default();
-        let kind = (id % KINDS) as usize;
-        let previous_id = if self.has_ever_paused { last_ids[kind] } else { *last_ids.iter().max().unwrap() };
+        let previous_id = self.last_handled.insert(self.queued[id as usize], id);
         assert!(previous_id < Some(id), "{id} was handled after {previous_id:?}");
-        last_ids[kind] = Some(id);
     }
 
     /// Makes the receiver write its acknowledgements, or close the connection if that has been replaced.
@@ -545,7 +512,6 @@ impl Model {
     /// Runs without further losses, for long enough to settle every message.
     fn drain(&mut self, receipt: Receipt) {
         self.disconnect_all();
-        self.sender.resume(|_| true);
 
         for _ in 0..3 {
             // The sender notices the connections that the receiver has closed.

@@ -9,8 +9,7 @@ use crate::membership::NodeId;
 use crate::wire::message::Receipt;
 use crate::wire::refusal::Refusal;
 
-/// The priority class of a message. Messages in the same lane arrive in order. Messages in different lanes
-/// may be reordered.
+/// The priority class of a message. A type with the lane `Urgent` or `Bulk` has no order with other types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
     /// For occasional small messages that must not wait behind other traffic.

@@ -112,7 +112,10 @@ impl Campaign {
     }
 
     pub fn start_load(&mut self, load: &Load) {
-        self.used_paths.extend(load.kinds.iter().map(|kind| (load.from, load.to, load.route, *kind)));
+        self.used_paths.extend(load.kinds.iter().map(|kind| {
+            let route = if load.route.carries(*kind) { load.route } else { load.route.direct() };
+            (load.from, load.to, route, *kind)
+        }));
 
         let mut task_seeds = Rng::seed_from_u64(load.seed.into());
         for _ in 0..load.tasks {

@@ -67,12 +67,7 @@ pub struct Entry {
 
 impl Entry {
     pub fn handler(&self) -> HandlerKey {
-        let route = match self.route {
-            Route::PeerRecipient => Route::Peer,
-            Route::NameRecipient => Route::Name,
-            route => route,
-        };
-        (self.to, route, self.kind)
+        (self.to, self.route.direct(), self.kind)
     }
 
     pub fn is_done(&self) -> bool {

@@ -7,9 +7,7 @@
 //! # Excuses
 //!
 //! - An acknowledged message is lost if its actor or its process stops. A leave must report that loss.
-//! - Order holds only within one route, and not for large requests. Across types, it holds only on the ordered lane.
-//! - Other types may overtake a type that is paused, or a message that waits for a large message of its type.
-//! - Other types may also overtake a type whose named `Recipient` waits because too many requests are pending.
+//! - A type with an explicit lane has no order with other types.
 //! - A call that does not wait may fail because a queue is full.
 //! - A new sender may overtake the waiting senders of a peer that was declared dead and has returned.
 //! - A `Recipient` reports no delivery result.

@@ -39,7 +39,16 @@ impl Route {
         matches!(self, Self::PeerRecipient | Self::NameRecipient)
     }
 
-    fn carries(self, kind: Kind) -> bool {
+    /// Returns the route of direct calls to the same handlers.
+    pub fn direct(self) -> Self {
+        match self {
+            Self::PeerRecipient => Self::Peer,
+            Self::NameRecipient => Self::Name,
+            route => route,
+        }
+    }
+
+    pub fn carries(self, kind: Kind) -> bool {
         match kind {
             Kind::Untyped | Kind::Health => self == Self::Peer,
             Kind::Query(_) => self != Self::PeerRecipient,
@@ -106,6 +115,8 @@ pub struct Load {
     pub has_sized_responses: bool,
     /// Whether the tasks use `send_wait` and `ask_wait`.
     pub waits: bool,
+    /// Whether the tasks send a part of their messages directly instead of through a `Recipient`.
+    pub mixes_calls: bool,
     pub timeout: Duration,
     /// Determines the type and the size of each message, whichever other loads run.
     pub seed: u16,
@@ -125,6 +136,7 @@ impl Load {
             sizes: vec![Size::Small],
             has_sized_responses: false,
             waits: false,
+            mixes_calls: false,
             timeout: secs(20),
             seed: 0,
         }
@@ -204,7 +216,8 @@ impl Plan {
 
         let route = pick(rng, &self.routes);
         let mut kinds = subset(rng, &self.kinds);
-        kinds.retain(|kind| route.carries(*kind));
+        let mixes_calls = route.is_recipient() && rng.random();
+        kinds.retain(|kind| route.carries(*kind) || mixes_calls && route.direct().carries(*kind));
         if kinds.is_empty() {
             kinds = vec![Kind::Command(0), Kind::Command(1)];
         }
@@ -212,8 +225,8 @@ impl Plan {
         // The bursts straddle the limits of a type: 64 messages in a batch, and 1,024 unfinished messages.
         let (total, interval) = match rng.random_range(0..40) {
             0 if !route.is_recipient() => {
-                kinds.truncate(1);
-                (rng.random_range(1000..1300), Duration::ZERO)
+                kinds.truncate(rng.random_range(1..=2));
+                (rng.random_range(1000..1300) * kinds.len(), Duration::ZERO)
             }
             0..6 => (rng.random_range(50..150), Duration::ZERO),
             6..20 => (rng.random_range(10..50), ms(pick(rng, &[1, 10, 100, 300]))),
@@ -238,6 +251,7 @@ impl Plan {
             sizes,
             has_sized_responses: false,
             waits,
+            mixes_calls,
             timeout,
             seed: rng.random(),
         }

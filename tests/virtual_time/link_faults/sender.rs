@@ -34,6 +34,8 @@ pub struct Sender {
     task: usize,
     process: Rc<Process>,
     load: Load,
+    /// The route of the current message.
+    route: Route,
     rng: Rng,
     allowance: Rc<Allowance>,
     name: String,
@@ -48,8 +50,18 @@ impl Sender {
         let task = process.ledger.borrow_mut().next_serial();
         let name = if load.route == Route::Pool { POOL.to_owned() } else { node_name(load.to) };
         let peer = process.peer(&name);
-        let sender =
-            Self { task, process, load, rng, allowance, name, peer, addresses: None, recipients: Vec::new() };
+        let sender = Self {
+            task,
+            process,
+            route: load.route,
+            load,
+            rng,
+            allowance,
+            name,
+            peer,
+            addresses: None,
+            recipients: Vec::new(),
+        };
 
         // A forced yield within a call would separate the order in the ledger from the order of sending.
         spawn(unconstrained(sender.run()));
@@ -66,16 +78,20 @@ impl Sender {
 
         for _ in 0..self.load.count {
             // A message is skipped if the process does not know its destination.
-            match pick(&mut self.rng, &self.load.kinds) {
+            let kind = pick(&mut self.rng, &self.load.kinds);
+            let is_direct =
+                self.load.mixes_calls && (!self.load.route.carries(kind) || self.rng.random_ratio(1, 4));
+            self.route = if is_direct { self.load.route.direct() } else { self.load.route };
+            match kind {
                 Kind::Command(0) => self.command::<0>().await,
                 Kind::Command(1) => self.command::<1>().await,
                 Kind::Command(2) => self.command::<2>().await,
                 Kind::Command(_) => self.command::<3>().await,
-                kind @ Kind::Query(0) => self.query::<0>(kind).await,
-                kind @ Kind::Query(1) => self.query::<1>(kind).await,
-                kind @ Kind::Query(2) => self.query::<2>(kind).await,
-                kind @ Kind::Query(_) => self.query::<3>(kind).await,
-                kind @ Kind::Health => self.query::<4>(kind).await,
+                Kind::Query(0) => self.query::<0>(kind).await,
+                Kind::Query(1) => self.query::<1>(kind).await,
+                Kind::Query(2) => self.query::<2>(kind).await,
+                Kind::Query(_) => self.query::<3>(kind).await,
+                Kind::Health => self.query::<4>(kind).await,
                 Kind::Untyped => self.untyped(),
             };
 
@@ -103,7 +119,7 @@ impl Sender {
     }
 
     async fn command<const N: usize>(&mut self) -> Option<()> {
-        if self.load.route.is_recipient() {
+        if self.route.is_recipient() {
             let peer = self.peer.clone().filter(|_| self.load.route == Route::PeerRecipient);
             let recipient = self.recipient(|| peer.as_ref()?.recipient().ok())?;
             let call = self.begin(Kind::Command(N), peer.as_ref().map(Peer::id));
@@ -125,7 +141,7 @@ impl Sender {
     }
 
     async fn query<const N: usize>(&mut self, kind: Kind) -> Option<()> {
-        if self.load.route.is_recipient() {
+        if self.route.is_recipient() {
             let recipient = self.recipient(|| None)?;
             let call = self.begin(kind, None);
             call.queued();
@@ -217,7 +233,7 @@ impl Sender {
             task: self.task,
             from: self.process.number,
             to: to.map_or_else(|| ledger.latest_process(&self.name), |id| ledger.process_of(id)),
-            route: self.load.route,
+            route: self.route,
             registration: self.addresses.as_ref().map(|addresses| addresses.generation),
             kind,
             size,

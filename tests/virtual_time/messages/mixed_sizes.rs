@@ -5,6 +5,7 @@ use std::time::Duration;
 use actix::Message;
 use actix_memberlist::{Config, PeerMessage};
 use bytes::Bytes;
+use memberlist_tests::faults::set_round_trip;
 use memberlist_tests::recorder::{Records, record_slowly};
 use memberlist_tests::{World, addr, ms, paused, secs};
 use serde::{Deserialize, Serialize};
@@ -82,16 +83,32 @@ fn order_holds_if_only_the_receiver_finds_a_message_large() {
 }
 
 #[test]
-fn large_message_delays_no_other_type_and_a_large_request_no_other_request() {
+fn large_message_and_large_request_delay_no_other_actor() {
     with_workers(async |world, _| {
         let changes = serve(world, Duration::ZERO);
         let peer = world.peer(1, 0);
         peer.send(&change(0, 10_000_000)).unwrap();
-        let large = Work { payload: vec![0; 10_000_000].into(), ..Work::default() };
-        let _response = peer.ask_wait(&large, TIMEOUT).await.unwrap();
+        let _response = peer.ask_wait(&change(1, 10_000_000), TIMEOUT).await.unwrap();
 
         peer.ask(&Item(0), TIMEOUT).await.unwrap();
         peer.ask(&Work::default(), TIMEOUT).await.unwrap();
         assert!(changes.borrow().is_empty(), "the requests should pass both large messages");
+    });
+}
+
+#[test]
+fn steady_stream_with_a_large_message_in_ten_is_not_refused() {
+    with_workers(async |world, _| {
+        set_round_trip(&world.network, addr(0), Some(ms(2)));
+        let changes = serve(world, Duration::ZERO);
+        let peer = world.peer(1, 0);
+        for number in 0..20_000 {
+            peer.send(&change(number, if number % 10 == 0 { 70_000 } else { 200 })).unwrap();
+            if number % 20 == 0 {
+                sleep(ms(10)).await;
+            }
+        }
+        sleep(ms(200)).await;
+        assert!(numbers(&changes).into_iter().eq(0..20_000));
     });
 }

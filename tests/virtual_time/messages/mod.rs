@@ -21,6 +21,8 @@ mod broadcasts_before_join;
 #[cfg(feature = "full")]
 mod bulk_transfers;
 #[cfg(feature = "full")]
+mod bursts;
+#[cfg(feature = "full")]
 mod changed_types;
 #[cfg(feature = "full")]
 mod chat;
@@ -72,6 +74,8 @@ mod rejoining;
 mod shared_kinds;
 #[cfg(feature = "full")]
 mod slow_handlers;
+#[cfg(feature = "full")]
+mod starting_replicas;
 #[cfg(feature = "full")]
 mod stuck_links;
 #[cfg(feature = "full")]

@@ -1,11 +1,13 @@
-//! Messages from one sender reach an actor in the order of sending, whatever their types.
+//! Messages from one sender reach an actor in the order of sending, whatever their types, their sizes and the calls
+//! that send them.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use actix::{Actor, Addr, Context, Handler, Message, Recipient, ResponseFuture};
-use actix_memberlist::{Cluster, Config, Peer, PeerMessage};
+use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, Recipient, ResponseFuture, WrapFuture};
+use actix_memberlist::{AskError, Cause, Cluster, Config, NotSent, Peer, PeerMessage};
 use actix_memberlist_services::Services;
-use futures_util::future::join_all;
+use bytes::Bytes;
 use memberlist_tests::members::with_cluster;
 use memberlist_tests::recorder::Records;
 use memberlist_tests::{addr, ms, secs};
@@ -13,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
-/// The number of unfinished one-way messages at which other types can pass a type.
+/// The number of unfinished one-way messages at which a type is paused.
 const FAR_BEHIND: usize = 1024;
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
@@ -23,6 +25,17 @@ struct Put(usize);
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 struct Delete(usize);
+
+/// A message that needs the bulk connection.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "()")]
+struct Snapshot(usize, Bytes);
+
+impl Snapshot {
+    fn numbered(number: usize) -> Self {
+        Self(number, vec![0; 70_000].into())
+    }
+}
 
 /// Stays pending until the actor gets a [`Release`].
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
@@ -36,6 +49,8 @@ struct Release(usize);
 struct Store {
     handled: Records<usize>,
     lock: Arc<Semaphore>,
+    /// The time that a [`Put`] takes.
+    delay: Duration,
 }
 
 impl Actor for Store {
@@ -45,8 +60,11 @@ impl Actor for Store {
 impl Handler<Put> for Store {
     type Result = ();
 
-    fn handle(&mut self, Put(number): Put, _: &mut Context<Self>) {
+    fn handle(&mut self, Put(number): Put, ctx: &mut Context<Self>) {
         self.handled.borrow_mut().push(number);
+        if !self.delay.is_zero() {
+            ctx.wait(sleep(self.delay).into_actor(self));
+        }
     }
 }
 
@@ -54,6 +72,14 @@ impl Handler<Delete> for Store {
     type Result = ();
 
     fn handle(&mut self, Delete(number): Delete, _: &mut Context<Self>) {
+        self.handled.borrow_mut().push(number);
+    }
+}
+
+impl Handler<Snapshot> for Store {
+    type Result = ();
+
+    fn handle(&mut self, Snapshot(number, _): Snapshot, _: &mut Context<Self>) {
         self.handled.borrow_mut().push(number);
     }
 }
@@ -79,7 +105,7 @@ impl Handler<Release> for Store {
 
 fn start() -> (Addr<Store>, Records<usize>) {
     let handled = Records::default();
-    let store = Store { handled: handled.clone(), lock: Arc::new(Semaphore::new(0)) };
+    let store = Store { handled: handled.clone(), lock: Arc::new(Semaphore::new(0)), delay: Duration::ZERO };
     (store.start(), handled)
 }
 
@@ -87,6 +113,7 @@ fn serve(node: &Cluster) -> Records<usize> {
     let (store, handled) = start();
     node.serve::<Put>(store.clone().recipient()).unwrap().detach();
     node.serve::<Delete>(store.clone().recipient()).unwrap().detach();
+    node.serve::<Snapshot>(store.clone().recipient()).unwrap().detach();
     node.serve::<Acquire>(store.clone().recipient()).unwrap().detach();
     node.serve::<Release>(store.recipient()).unwrap().detach();
     handled
@@ -197,21 +224,74 @@ fn recipients_of_one_name_keep_the_order_while_the_send_queue_is_full() {
 }
 
 #[test]
-fn pending_requests_that_fill_the_link_do_not_block_another_recipient() {
-    with_cluster(5, Config { peer_queue_depth: 32, ..Config::lan() }, 2, async |world| {
-        let (services, _) = register(&world.nodes).await;
-        let to_acquire = services.recipient("store", secs(5)).unwrap();
-        let to_release = services.recipient("store", secs(5)).unwrap();
-
-        let responses = join_all((0..100).map(|number| to_acquire.send(Acquire(number))));
-        to_release.do_send(Release(100));
-        assert_eq!(responses.await, [Ok(()); 100]);
+fn small_message_of_another_type_neither_passes_a_large_one_nor_is_passed() {
+    with_cluster(1, Config::lan(), 2, async |world| {
+        let handled = serve(&world.nodes[1]);
+        world.all_serve().await;
+        for peer in [world.peer(0, 1), world.nodes[1].loopback()] {
+            peer.send(&Snapshot::numbered(0)).unwrap();
+            peer.send(&Delete(1)).unwrap();
+            let large_request = peer.ask_wait(&Snapshot::numbered(2), secs(1)).await.unwrap();
+            peer.ask(&Put(3), secs(1)).await.unwrap();
+            large_request.await.unwrap();
+            assert_eq!(handled.take(), [0, 1, 2, 3]);
+        }
     });
 }
 
 #[test]
-fn request_follows_the_earlier_messages_unless_their_handler_is_far_behind() {
-    for acquires in [FAR_BEHIND, FAR_BEHIND + 1] {
+fn order_follows_a_type_that_moves_to_another_actor() {
+    with_cluster(1, Config::lan(), 2, async |world| {
+        let handled = serve(&world.nodes[1]);
+        let (other, _) = start();
+        world.nodes[1].serve::<Delete>(other.recipient()).unwrap().detach();
+        world.all_serve().await;
+        let peer = world.peer(0, 1);
+        let send_both = async || {
+            peer.send(&Snapshot::numbered(0)).unwrap();
+            peer.send(&Delete(1)).unwrap();
+            sleep(secs(10)).await;
+        };
+        send_both().await;
+        assert_eq!(handled.take(), [0]);
+
+        let handled = serve(&world.nodes[1]);
+        sleep(ms(10)).await;
+        send_both().await;
+        assert_eq!(handled.take(), [0, 1]);
+    });
+}
+
+#[test]
+fn direct_call_follows_the_messages_in_every_kind_of_recipient() {
+    for count in [10, 10_000] {
+        with_cluster(1, Config::lan(), 2, async |world| {
+            let (services, registered) = register(&world.nodes).await;
+            let served = serve(&world.nodes[1]);
+            let (store, exposed) = start();
+            let address = world.nodes[1].expose::<Put>(store.recipient()).unwrap();
+            let remote = world.nodes[0].resolve(&address.address());
+            let peer = world.peer(0, 1);
+            let fill =
+                |recipient: Recipient<Put>| (0..count).for_each(|number| recipient.do_send(Put(number)));
+
+            fill(peer.recipient().unwrap());
+            peer.ask(&Delete(count), secs(5)).await.unwrap();
+            fill(remote.recipient().unwrap());
+            remote.ask(&Put(count), secs(5)).await.unwrap();
+            fill(services.recipient("store", secs(5)).unwrap());
+            services.find("store").unwrap().ask(&Delete(count), secs(5)).await.unwrap();
+
+            for handled in [served, exposed, registered] {
+                assert!(handled.take().into_iter().eq(0..=count));
+            }
+        });
+    }
+}
+
+#[test]
+fn request_waits_behind_a_paused_type_of_its_actor_and_expires_as_not_executed() {
+    for (acquires, result) in [(FAR_BEHIND, Ok(())), (FAR_BEHIND + 1, Err(NotSent::Never(Cause::Expired)))] {
         with_cluster(6, Config::lan(), 2, async |world| {
             let handled = serve(&world.nodes[1]);
             let peer = world.peer(0, 1);
@@ -222,38 +302,74 @@ fn request_follows_the_earlier_messages_unless_their_handler_is_far_behind() {
             sleep(secs(1)).await;
             peer.send(&Acquire(acquires - 1)).unwrap();
 
-            peer.ask(&Release(acquires), secs(1)).await.unwrap();
-            assert_eq!(handled.take()[FAR_BEHIND], acquires);
+            let response = peer.ask(&Release(acquires), secs(1)).await;
+            assert_eq!(response, result.map_err(AskError::NotSent));
+            sleep(secs(60)).await;
+            assert_eq!(handled.take().contains(&acquires), result.is_ok());
         });
     }
 }
 
 #[test]
-fn recipient_that_waits_for_its_handler_does_not_block_the_recipient_of_another_type() {
-    for is_named in [false, true] {
-        with_cluster(6, Config::lan(), 2, async |world| {
-            let peer = world.peer(0, 1);
-            let (to_acquire, to_release, handled) = if is_named {
-                let (services, handled) = register(&world.nodes).await;
-                (services.recipient("store", secs(5)), services.recipient("store", secs(5)), handled)
+fn actor_whose_backlog_awaits_a_later_message_gets_it_once_that_backlog_has_failed() {
+    with_cluster(6, Config::lan(), 2, async |world| {
+        let handled = serve(&world.nodes[1]);
+        let peer = world.peer(0, 1);
+        let to_acquire = peer.recipient().unwrap();
+        for number in 0..8000 {
+            to_acquire.do_send(Acquire(number));
+        }
+        peer.recipient().unwrap().do_send(Release(8000));
+
+        sleep(secs(29)).await;
+        assert!(!handled.borrow().contains(&8000));
+        sleep(secs(11)).await;
+        let handled = handled.take();
+        assert!(handled.is_sorted() && handled.last() == Some(&8000));
+    });
+}
+
+#[test]
+fn recipient_of_a_stuck_actor_neither_delays_another_actor_nor_is_emptied_by_its_messages() {
+    with_cluster(6, Config::lan(), 2, async |world| {
+        serve(&world.nodes[1]);
+        let (other, handled) = start();
+        world.nodes[1].serve::<Put>(other.recipient()).unwrap().detach();
+        let peer = world.peer(0, 1);
+        let to_stuck = peer.recipient().unwrap();
+        let to_other = peer.recipient().unwrap();
+
+        let mut accepted = 0;
+        for round in 0..100 {
+            accepted += (0..1000).filter(|_| to_stuck.try_send(Acquire(0)).is_ok()).count();
+            to_other.do_send(Put(2 * round));
+            peer.ask(&Put(2 * round + 1), ms(20)).await.unwrap();
+        }
+        assert!(handled.take().into_iter().eq(0..200));
+        assert!(accepted < 10_000, "{accepted}");
+    });
+}
+
+#[test]
+fn other_type_does_not_pass_the_backlog_of_a_slow_actor() {
+    with_cluster(7, Config::lan(), 2, async |world| {
+        let handled = Records::default();
+        let store =
+            Store { handled: handled.clone(), lock: Arc::new(Semaphore::new(0)), delay: ms(1) }.start();
+        world.nodes[1].serve::<Put>(store.clone().recipient()).unwrap().detach();
+        world.nodes[1].serve::<Delete>(store.recipient()).unwrap().detach();
+
+        let peer = world.peer(0, 1);
+        for number in 0..10_000 {
+            if number % 100 == 1 {
+                peer.send_wait(&Delete(number)).await.unwrap();
             } else {
-                (peer.recipient(), peer.recipient(), serve(&world.nodes[1]))
-            };
-
-            let to_acquire = to_acquire.unwrap();
-            for number in 0..8000 {
-                to_acquire.do_send(Acquire(number));
+                peer.send_wait(&Put(number)).await.unwrap();
             }
-            to_release.unwrap().do_send(Release(8000));
-            sleep(secs(1)).await;
-
-            let mut handled = handled.take();
-            let position = handled.iter().position(|number| *number == 8000).expect("the release arrives");
-            handled.remove(position);
-            assert!(position >= FAR_BEHIND, "{position}");
-            assert_eq!(handled, Vec::from_iter(0..8000));
-        });
-    }
+        }
+        peer.ask(&Delete(10_000), secs(60)).await.unwrap();
+        assert!(handled.take().into_iter().eq(0..=10_000));
+    });
 }
 
 #[test]

@@ -114,17 +114,18 @@ fn refused_broadcast_reports_the_reason_and_reaches_other_members() {
 }
 
 #[test]
-fn broadcast_that_an_unreachable_member_crowds_out_is_logged() {
+fn broadcast_that_an_unreachable_member_crowds_out_is_refused_and_logged() {
     Log::of(async |log| {
-        let world = World::cluster(1, Config::lan(), 3).await;
+        let world = World::cluster(1, Config { total_queue_bytes: 1 << 20, ..Config::lan() }, 3).await;
         world.network.unplug(memberlist_tests::addr(2));
-        let blob = Blob(vec![0; 2000].into());
-        let mut outcomes = Vec::new();
-        for refusals in [0; 256].into_iter().chain([1]) {
-            outcomes.push(world.nodes[0].broadcast(&blob).unwrap());
+        let blob = Blob(vec![0; 100_000].into());
+        for _ in 0..10 {
+            world.nodes[0].broadcast(&blob).unwrap();
             sleep(ms(1)).await;
-            assert_eq!(log.with("large broadcast refused").len(), refusals);
         }
-        assert_eq!(outcomes.pop().unwrap().await, Err(NotSent::Never(Cause::Busy)));
+        assert!(log.with("large broadcast refused").is_empty());
+
+        assert_eq!(world.nodes[0].broadcast(&blob).err(), Some(actix_memberlist::SendError::Full));
+        assert_eq!(log.with("large broadcast refused").len(), 1);
     });
 }

@@ -6,7 +6,7 @@ use actix_memberlist::{AskError, Cause, Config, NotSent, SendError};
 use memberlist_tests::campaign::Findings;
 use memberlist_tests::{ms, secs};
 
-use super::handlers::{FAR_BEHIND, FAR_BEHIND_BYTES, HandlerKind};
+use super::handlers::{FAR_BEHIND_BYTES, HandlerKind};
 use super::loads::{Call, Record};
 use super::plan::{AtStop, Event, LOAD_TIMEOUTS, Load, Plan, Route, Step};
 
@@ -98,9 +98,9 @@ impl Comparison<'_> {
                 self.check_accepted(findings);
             }
             Load::Feed { .. } => self.check_feed(findings),
-            Load::Barrier { count, awaits_sent } => {
+            Load::Barrier { count, .. } => {
                 self.check_successes(Check::BackfillSucceeds, |_, _| true, findings);
-                self.check_barriers(count, awaits_sent, findings);
+                self.check_barriers(count, findings);
             }
         }
         findings.count(FORWARDING, usize::from(self.step.forwards));
@@ -315,11 +315,7 @@ impl Comparison<'_> {
         }
     }
 
-    fn check_barriers(&self, count: usize, awaits_sent: bool, findings: &mut Findings) {
-        // Rule 2.
-        if count >= FAR_BEHIND && !awaits_sent {
-            return;
-        }
+    fn check_barriers(&self, count: usize, findings: &mut Findings) {
         findings.count(BARRIER, 1);
 
         let senders = self.plan.senders;
@@ -357,6 +353,7 @@ impl Comparison<'_> {
     }
 
     fn check_order(&self, findings: &mut Findings) {
+        // Rule 2.
         let is_unordered = self.plan.route == Route::Keyed
             || self.step.event == Event::ReplaceHandler
             || self.step.forwards

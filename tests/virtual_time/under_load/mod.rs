@@ -9,8 +9,7 @@
 //!
 //! 1. A call needs time for its bytes, for the large messages ahead of it, and to open its link. It fails once its
 //!    handler is gone, and a shutdown reports the backlog that it abandons.
-//! 2. Another type can pass a message whose handler is far behind, until its `Sent` has completed. Concurrent large
-//!    requests have no order.
+//! 2. Concurrent calls of a function or of keyed actors have no order.
 //! 3. A handler that is far behind gets no further messages until it has finished half of them. Keyed actors have
 //!    their own limits.
 //! 4. A call that does not wait fails if its queue is full. Waiting messages fail if their handler finishes nothing

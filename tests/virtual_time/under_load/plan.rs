@@ -220,7 +220,8 @@ fn draw_forwarding(rng: &mut Rng, plan: Plan) -> Step {
 
 fn draw_barrier(rng: &mut Rng) -> Step {
     let count = pick(rng, &[100, FAR_BEHIND - 1, 5000]);
-    basic_step(Load::Barrier { count, awaits_sent: rng.random() }, ms(pick(rng, &[0, 1])))
+    let step = basic_step(Load::Barrier { count, awaits_sent: rng.random() }, ms(pick(rng, &[0, 1])));
+    Step { large_one_in: pick(rng, &[None, None, Some(count - 1), Some(33)]), ..step }
 }
 
 /// Draws a feed whose consumer shuts down long before its end.

@@ -11,6 +11,7 @@ use memberlist_protocol::wire::message::UserBroadcast;
 use memberlist_protocol::wire::relay::BroadcastId;
 
 use crate::context::queued_broadcast::QueuedBroadcast;
+use crate::messaging::send_queues::budget::BroadcastBytes;
 use crate::public_types::NotSent;
 use crate::runtime::inbox::{Item, Named, messages};
 use crate::runtime::{Inbox, ResponseSender};
@@ -85,6 +86,8 @@ pub(crate) struct BroadcastRequest {
     pub(crate) message: UserBroadcast,
     /// Whether the broadcast is small enough for gossip. Larger broadcasts are sent over streams.
     pub(crate) gossiped: bool,
+    /// The memory of a large broadcast, unless it has no limit.
+    pub(crate) reserved: Option<BroadcastBytes>,
     pub(crate) when_alone: WhenAlone,
     /// Tells the caller whether the broadcast has spread.
     pub(crate) responder: ResponseSender<Result<(), NotSent>>,

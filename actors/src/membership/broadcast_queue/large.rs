@@ -3,6 +3,7 @@
 
 use std::sync::{Arc, Weak};
 
+use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::link::Lane;
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::message::UserBroadcast;
@@ -10,39 +11,27 @@ use memberlist_protocol::wire::message::UserBroadcast;
 use super::BroadcastQueue;
 use crate::context::queued_broadcast::QueuedBroadcast;
 use crate::messaging::broadcasts::encode_for_link;
+use crate::messaging::send_queues::budget::BroadcastBytes;
 use crate::messaging::send_queues::delivery::{BroadcastFanout, DeliveryReport};
-use crate::messaging::send_queues::{MessageKind, OutboundMessage, losses};
-use crate::metrics::DropReason;
-use crate::public_types::{Cause, NotSent};
-use crate::runtime::{LogLine, ResponseSender, log, now};
+use crate::messaging::send_queues::{MessageKind, OutboundMessage, WhenFull, losses};
+use crate::public_types::NotSent;
+use crate::runtime::{ResponseSender, now};
 
-/// Maximum number of large broadcasts in flight.
-const MAX_LARGE_BROADCASTS: usize = 256;
-
-/// A large broadcast that may still be in flight.
-pub(super) struct LargeBroadcast {
-    name: Option<Arc<str>>,
-    /// Collects the outcomes of the copies for all members. It is dropped when the last copy has an outcome.
-    fanout: Weak<BroadcastFanout>,
-}
+/// The named large broadcasts that may still be in flight. Each fanout is dropped when its last copy has an outcome.
+pub(super) type NamedBroadcasts = SortedMap<Arc<str>, Weak<BroadcastFanout>>;
 
 impl BroadcastQueue {
     /// Cancels the in-flight large broadcasts that a newer broadcast replaces. A broadcast is replaced if its
-    /// name equals `name` or appears in `replaces`. Also forgets the broadcasts that have finished.
+    /// name equals `name` or appears in `replaces`.
     pub(super) fn invalidate_large(&self, name: Option<&str>, replaces: &[String]) {
-        let is_replaced =
-            |old_name: &str| name == Some(old_name) || replaces.iter().any(|replaced| replaced == old_name);
-
         let mut has_cancelled_any = false;
-        self.state.borrow_mut().large.retain(|broadcast| {
-            let Some(fanout) = broadcast.fanout.upgrade() else { return false };
-            if broadcast.name.as_deref().is_some_and(is_replaced) {
+        for name in name.into_iter().chain(replaces.iter().map(String::as_str)) {
+            let replaced = self.state.borrow_mut().large.remove(name);
+            if let Some(fanout) = replaced.as_ref().and_then(Weak::upgrade) {
                 fanout.invalidate();
                 has_cancelled_any = true;
-                return false;
             }
-            true
-        });
+        }
 
         // The cancelled copies still occupy the send queues of the links.
         if has_cancelled_any {
@@ -58,23 +47,12 @@ impl BroadcastQueue {
         name: Option<Arc<str>>,
         replaces: &[String],
         message: UserBroadcast,
+        reserved: Option<BroadcastBytes>,
         responder: ResponseSender<Result<(), NotSent>>,
     ) {
         let node = &self.node;
-        // Invalidate first, because the replaced broadcasts free capacity for this broadcast.
         self.invalidate_large(name.as_deref(), replaces);
         node.local.gossip.borrow_mut().invalidate(name.as_deref(), replaces, QueuedBroadcast::ended);
-
-        let len = message.bytes.len();
-        let in_flight = self.large_in_flight();
-        if !has_room(&in_flight, len, node.core.config.peer_queue_bytes) {
-            node.core.counters.count_drop(DropReason::NoRoom);
-            let warning = "large broadcast refused: earlier ones still wait for a slow or unreachable member (max 256 \
-                or peer_queue_bytes); use a topic instead";
-            log!(node.core, LogLine::LargeBroadcastRefused, warn, in_flight = in_flight.len(), "{warning}");
-            let _ = responder.send(Err(NotSent::Never(Cause::Busy)));
-            return;
-        }
 
         let view = node.core.view();
         let peers: Vec<_> = view.alive().filter(|member| member.id != view.local().id).collect();
@@ -83,18 +61,22 @@ impl BroadcastQueue {
             return;
         }
 
-        let fanout = BroadcastFanout::new(len, responder);
+        let fanout = BroadcastFanout::new(reserved, responder);
         let bytes = encode_for_link(&message);
         for peer in peers {
             let report = DeliveryReport::Part(fanout.part());
-            let copy = OutboundMessage::new(MessageKind::Broadcast, bytes.clone().into(), report);
+            let mut copy = OutboundMessage::new(MessageKind::Broadcast, bytes.clone().into(), report);
+            copy.when_full = WhenFull::AlwaysOverflow;
             self.send_copy(&peer.id, copy);
         }
-        self.state.borrow_mut().large.push(LargeBroadcast { name, fanout: Arc::downgrade(&fanout) });
-    }
 
-    fn large_in_flight(&self) -> Vec<Arc<BroadcastFanout>> {
-        self.state.borrow().large.iter().filter_map(|broadcast| broadcast.fanout.upgrade()).collect()
+        let Some(name) = name else { return };
+        let named = &mut self.state.borrow_mut().large;
+        // Removing the finished broadcasts only at these sizes keeps the average cost low.
+        if named.len().is_power_of_two() {
+            named.retain(|_, fanout| fanout.strong_count() > 0);
+        }
+        named.insert(name, Arc::downgrade(&fanout));
     }
 
     /// Queues one member's copy of a broadcast on the link to that member, or reports why that failed.
@@ -110,13 +92,4 @@ impl BroadcastQueue {
             report.end(Err(reason));
         }
     }
-}
-
-/// Returns whether the limits allow another large broadcast of `len` bytes. A single broadcast is always allowed.
-fn has_room(in_flight: &[Arc<BroadcastFanout>], len: usize, max_bytes: usize) -> bool {
-    if in_flight.is_empty() {
-        return true;
-    }
-    let bytes_in_flight: usize = in_flight.iter().map(|fanout| fanout.len).sum();
-    in_flight.len() < MAX_LARGE_BROADCASTS && bytes_in_flight + len <= max_bytes
 }

@@ -43,7 +43,7 @@ mod relays;
 mod stream_fallback;
 
 use held::HeldBroadcasts;
-use large::LargeBroadcast;
+use large::NamedBroadcasts;
 
 /// Number of members to which a leaving node sends its leave message directly. If the gossip retransmit limit
 /// is higher, that limit is used instead. In a cluster with fewer members than this, every member receives
@@ -63,8 +63,7 @@ const BODY_OVERHEAD: usize = 1 + PART_OVERHEAD;
 
 /// The state of BroadcastQueue, which survives a restart of the actor.
 pub(crate) struct QueueState {
-    /// The broadcasts that are too large for gossip and are being sent over streams.
-    large: Vec<LargeBroadcast>,
+    large: NamedBroadcasts,
     held: HeldBroadcasts,
     /// The members that gossip does not reach, and the recent broadcasts, which they receive over streams.
     stream_fallback: StreamFallback<UserBroadcast>,
@@ -85,7 +84,7 @@ impl QueueState {
         let random_fraction = node.rng.borrow_mut().random::<f64>();
         let first_delay = node.core.config.gossip_interval.mul_f64(random_fraction);
         Self {
-            large: Vec::new(),
+            large: NamedBroadcasts::new(),
             held: HeldBroadcasts::default(),
             stream_fallback: StreamFallback::new(&node.core.config),
             first_round: now + first_delay,
@@ -172,7 +171,8 @@ impl BroadcastQueue {
     fn broadcast(&self, request: BroadcastRequest) {
         let node = &self.node;
         // A leave waits for this broadcast for as long as its `unsent_token` exists.
-        let BroadcastRequest { name, replaces, message, gossiped, responder, unsent_token, .. } = request;
+        let BroadcastRequest { name, replaces, message, gossiped, reserved, responder, unsent_token, .. } =
+            request;
 
         // An older broadcast may be relayed, large or gossiped, whichever path this broadcast takes. Relayed
         // broadcasts are cancelled here, and each path below cancels the other two kinds.
@@ -182,7 +182,7 @@ impl BroadcastQueue {
         });
 
         if !gossiped {
-            self.send_large(name, &replaces, message, responder);
+            self.send_large(name, &replaces, message, reserved, responder);
             return;
         }
 

@@ -7,4 +7,3 @@ pub(crate) mod watch;
 
 pub use self::exposed::Exposed;
 pub use self::remote::Remote;
-pub(crate) use self::remote::UNKNOWN_NODE_TIMEOUT;

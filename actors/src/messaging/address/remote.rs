@@ -16,7 +16,7 @@ use crate::public_types::{AskError, SendError};
 use crate::runtime::{after, now};
 
 /// The time for which calls wait for an unknown node. An address can arrive before the gossip about its node.
-pub(crate) const UNKNOWN_NODE_TIMEOUT: Duration = Duration::from_secs(3);
+const UNKNOWN_NODE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns whether `id` has this node's name, or is in the member list. If the list only has another instance with the
 /// same name, `id` is still unknown, because either instance may be the newer one.
@@ -126,13 +126,13 @@ impl<M: PeerMessage> Remote<M> {
     }
 
     /// Returns whether the actor's node is unknown, and the gossip about it may still arrive.
-    fn may_appear(&self) -> bool {
+    pub(crate) fn may_appear(&self) -> bool {
         let is_waiting = self.waits_until.is_some_and(|waits_until| now() < waits_until);
         is_waiting && !is_settled(&self.peer.node.core.view.borrow(), self.peer.id())
     }
 
     /// Waits for at most `timeout` until the actor's node is known. Returns the time that has passed.
-    pub(crate) async fn wait_for_node(&self, timeout: Duration) -> Duration {
+    async fn wait_for_node(&self, timeout: Duration) -> Duration {
         let Some(waits_until) = self.waits_until else { return Duration::ZERO };
         if now() >= waits_until {
             return Duration::ZERO;

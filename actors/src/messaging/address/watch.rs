@@ -37,6 +37,7 @@ pub(crate) struct FindEnded(Vec<u64>);
 
 impl PeerMessage for FindEnded {
     const KIND: &'static str = "memberlist.ended/1";
+    const IS_LIBRARY: bool = true;
     // A cancellation must not wait behind the messages of the work that it cancels.
     const LANE: Lane = Lane::Urgent;
 }
@@ -75,7 +76,7 @@ fn subscribe(target: &Peer) -> watch::Receiver<()> {
         start_polling(peer);
         SortedMap::new()
     });
-    addresses.entry(target.number).or_default().subscribe()
+    addresses.entry(target.mode.handler_number).or_default().subscribe()
 }
 
 /// A guard that removes an address from the polls once its last watcher is gone.
@@ -87,9 +88,9 @@ impl Drop for RemoveIfUnwatched<'_> {
     fn drop(&mut self) {
         let target = self.target;
         if let Some(addresses) = lock(&target.node.watched).get_mut(target.id())
-            && addresses.get(&target.number).is_some_and(watch::Sender::is_closed)
+            && addresses.get(&target.mode.handler_number).is_some_and(watch::Sender::is_closed)
         {
-            addresses.remove(&target.number);
+            addresses.remove(&target.mode.handler_number);
         }
     }
 }

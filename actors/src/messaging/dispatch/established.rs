@@ -20,6 +20,7 @@ pub(crate) struct IsEstablished;
 
 impl PeerMessage for IsEstablished {
     const KIND: &'static str = "memberlist.established/1";
+    const IS_LIBRARY: bool = true;
 }
 
 pub(super) fn respond(core: &Core, request: &mut IncomingMessage<'_>) -> Receipt {

@@ -1,8 +1,9 @@
 //! The mailbox behind the `Recipient`s of one message type and destination.
 //!
-//! One task, the forwarder, reads all mailboxes of a destination. Each message gets a number when it is sent, so that
-//! the forwarder can restore the order of sending. A message is *queued* once its [target](Forward) has put it into the
-//! send queue.
+//! Each message gets a number when it is sent, so that the forwarder can restore the order of sending across mailboxes.
+//!
+//! Once a message has overflowed, its mailbox has a *backlog*. The following messages then stay in the mailbox, so that
+//! `try_send` fails and `send` waits.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -14,16 +15,24 @@ use std::time::{Duration, Instant};
 use actix::Message;
 use actix::dev::channel::AddressReceiver;
 use tokio::sync::oneshot;
-use tokio::time::{Sleep, sleep_until};
 use tracing::Span;
 
+use super::{Destination, MAILBOX_CAPACITY};
 use crate::messaging::channel::{MessageSlot, PendingMessage, poll_message};
 use crate::public_types::handler_span::HandlerSpan;
+use crate::public_types::peer_message::PeerMessage;
 use crate::runtime::now;
+use crate::supervisor::catch;
 
 /// Maximum number of one-way messages that are taken out of a blocked mailbox, in order to reach the expired requests
 /// behind them.
 const MAX_BUFFERED: usize = 64 * 1024;
+
+/// The time after which the mailbox of a backlog is first emptied into the overflow, where its size is counted.
+const FIRST_SPILL_DELAY: Duration = Duration::from_secs(1);
+
+/// The interval at which a mailbox checks whether its destination has become known.
+const READY_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The number of the latest message to any forwarder. actix creates an envelope without access to its mailbox, so this
 /// counter belongs to the process.
@@ -35,18 +44,24 @@ pub(super) fn latest_sent() -> u64 {
 
 /// Sends the messages of a `Recipient` to their destination.
 pub trait Forward<M: Message>: Send + 'static {
-    /// Identifies the destination. The messages of all forwarders with one destination stay in order.
-    fn destination(&self) -> String;
+    /// The `Recipient`s with the same destination share a forwarder.
+    fn destination(&self) -> Destination;
 
     /// Describes everything else that distinguishes this forwarder from other forwarders of `M`.
     fn settings(&self) -> String;
 
-    /// Forwards a message. Later messages for the destination wait for the returned future.
+    /// Queues a message, in the overflow if necessary. Any thread may call this.
     fn forward(&mut self, message: Forwarded<M>) -> Option<Waiting>;
 
-    /// Returns whether the latest message waits for its handler rather than for the network. The messages of other
-    /// mailboxes may then overtake it.
-    fn is_at_limit(&self) -> bool;
+    /// Returns false while the messages must wait for their destination to become known.
+    fn is_ready(&self) -> bool {
+        true
+    }
+
+    /// Returns false if the destination's handler for `kind` is known to belong to another actor.
+    fn may_share_actor(&self, _kind: &'static str) -> bool {
+        true
+    }
 
     /// Returns the time after which a request is dropped if it is still waiting behind other messages.
     fn timeout(&self) -> Option<Duration> {
@@ -57,8 +72,8 @@ pub trait Forward<M: Message>: Send + 'static {
     fn expired(&self) {}
 }
 
-/// A future that completes when a message has been queued.
-pub type Waiting = Pin<Box<dyn Future<Output = ()>>>;
+/// A future that completes when a handler has no more messages in the overflow.
+pub type Waiting = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// A message from a `Recipient`.
 pub struct Forwarded<M: Message> {
@@ -86,28 +101,29 @@ impl Default for SendStamp {
 }
 
 /// A mailbox with its message type erased.
-pub(super) trait AnyMailbox {
-    /// Returns the number of the oldest message that is not queued yet. Returns `None` if there is none, or if that
-    /// message may be overtaken. Wakes the task when the result may have changed.
-    ///
-    /// This call also drives the mailbox: it polls the message that waits for capacity, and reads the next message.
-    fn poll_oldest_number(&mut self, cx: &mut Context<'_>) -> Option<u64>;
+pub(super) trait AnyMailbox: Send {
+    fn kind(&self) -> &'static str;
 
-    /// Returns whether the oldest message waits for capacity in the send queue.
-    fn is_waiting(&self) -> bool;
+    /// Returns the number of the oldest message. If there is none, the next message wakes `cx`.
+    fn poll_oldest(&mut self, cx: &mut Context<'_>) -> Option<u64>;
 
-    /// Passes the oldest message to the forwarder, unless its sender has abandoned it. Call `poll_oldest_number` first.
-    fn forward_next(&mut self);
+    /// See [`Forward::is_ready`].
+    fn is_ready(&self) -> bool;
 
-    /// Drops the requests that expire while an earlier message waits. Reads only up to the first message that is
-    /// younger than the timeout, so that the mailbox still fills up and applies backpressure.
-    fn drop_expired(&mut self, cx: &mut Context<'_>);
+    /// See [`Forward::may_share_actor`].
+    fn may_share_actor(&self, kind: &'static str) -> bool;
 
-    /// Returns whether a message with at most this number is not queued yet. Call `poll_oldest_number` first.
-    fn has_message_up_to(&self, number: u64) -> bool;
+    /// Returns whether a backlog keeps the message with this number in the mailbox.
+    fn keeps(&self, number: u64) -> bool;
 
-    /// Drops the messages that are not queued yet, and returns how many there were.
-    fn discard(&mut self, cx: &mut Context<'_>) -> usize;
+    /// Forwards the oldest message, unless its sender has abandoned it. Call `poll_oldest` first.
+    fn forward_oldest(&mut self);
+
+    /// Does the work that depends on time or on the send queue. Returns the time of the next such work.
+    fn maintain(&mut self, cx: &mut Context<'_>) -> Option<Instant>;
+
+    /// Drops the messages up to the number `latest`, and returns how many there were.
+    fn discard(&mut self, latest: u64, cx: &mut Context<'_>) -> usize;
 
     /// Returns whether the mailbox has neither senders nor messages.
     fn is_finished(&self) -> bool;
@@ -118,23 +134,27 @@ pub(super) struct Mailbox<M: Message + 'static, F> {
     target: F,
     /// The messages that have been read from `receiver`, but not forwarded.
     buffered: VecDeque<PendingMessage<M, SendStamp>>,
-    waiting: Option<WaitingMessage>,
-    /// Wakes the task when the newest buffered message reaches the forwarder's timeout.
-    expiry_timer: Option<Pin<Box<Sleep>>>,
+    backlog: Option<Backlog>,
 }
 
-/// A message that has been passed to the forwarder, but is not queued yet.
-struct WaitingMessage {
-    future: Waiting,
-    stamp: SendStamp,
+/// actix does not reveal the length of a mailbox, so only a *spill*, which empties it, shows what `do_send` has added.
+/// A spill also makes room for `try_send`. The spills therefore become rarer unless they find more than the capacity.
+struct Backlog {
+    end: Waiting,
+    spill_delay: Duration,
+    spill_at: Instant,
+    /// The number of the last message that belongs to the latest spill.
+    spills_up_to: u64,
+    /// The number of messages that have been forwarded since that spill began.
+    spilled: usize,
 }
 
-impl<M: Message + 'static, F: Forward<M>> Mailbox<M, F> {
+impl<M: PeerMessage, F: Forward<M>> Mailbox<M, F> {
     pub(super) fn new(
         receiver: AddressReceiver<MessageSlot<PendingMessage<M, SendStamp>>>,
         target: F,
     ) -> Self {
-        Self { receiver, target, buffered: VecDeque::new(), waiting: None, expiry_timer: None }
+        Self { receiver, target, buffered: VecDeque::new(), backlog: None }
     }
 
     /// Moves one message from the receiver into the buffer, and returns whether there was one.
@@ -144,107 +164,107 @@ impl<M: Message + 'static, F: Forward<M>> Mailbox<M, F> {
         true
     }
 
-    /// Returns whether a message from the time `sent_at` has expired. If not, wakes the task when it expires.
-    fn poll_expired(&mut self, sent_at: Instant, timeout: Duration, cx: &mut Context<'_>) -> bool {
-        let Some(deadline) = sent_at.checked_add(timeout) else { return false };
-        if now() >= deadline {
-            return true;
+    /// Drops the requests that have expired behind a backlog, and returns the time at which the next message expires.
+    /// Reads only up to that message, so that the mailbox still fills up.
+    fn drop_expired(&mut self, cx: &mut Context<'_>) -> Option<Instant> {
+        let timeout = self.target.timeout()?;
+        loop {
+            // All older buffered messages have been checked already.
+            if let Some(newest) = self.buffered.back() {
+                let deadline = newest.stamp.sent_at.checked_add(timeout)?;
+                if now() < deadline {
+                    return Some(deadline);
+                }
+                // A one-way message stays buffered, however old it is.
+                if newest.responder.is_some() {
+                    self.target.expired();
+                    let _ = catch(|| self.buffered.pop_back().map(drop));
+                }
+            }
+            if self.buffered.len() >= MAX_BUFFERED || !self.read_one(cx) {
+                return None;
+            }
         }
-
-        let timer = self.expiry_timer.get_or_insert_with(|| Box::pin(sleep_until(deadline.into())));
-        timer.as_mut().reset(deadline.into());
-        timer.as_mut().poll(cx).is_ready()
     }
 }
 
-impl<M: Message + 'static, F: Forward<M>> AnyMailbox for Mailbox<M, F> {
-    fn poll_oldest_number(&mut self, cx: &mut Context<'_>) -> Option<u64> {
-        // Take the future out, so that it is not polled again after a panic.
-        if let Some(mut waiting) = self.waiting.take() {
-            let polled = waiting.stamp.span.in_scope(|| waiting.future.as_mut().poll(cx));
-            if polled.is_pending() {
-                let number = waiting.stamp.number;
-                self.waiting = Some(waiting);
-                let may_be_overtaken = self.target.is_at_limit();
-                return if may_be_overtaken { None } else { Some(number) };
-            }
-        }
+impl<M: PeerMessage, F: Forward<M>> AnyMailbox for Mailbox<M, F> {
+    fn kind(&self) -> &'static str {
+        M::KIND
+    }
 
+    fn poll_oldest(&mut self, cx: &mut Context<'_>) -> Option<u64> {
         if self.buffered.is_empty() {
             self.read_one(cx);
         }
         self.buffered.front().map(|message| message.stamp.number)
     }
 
-    fn is_waiting(&self) -> bool {
-        self.waiting.is_some()
+    fn is_ready(&self) -> bool {
+        self.target.is_ready()
     }
 
-    fn forward_next(&mut self) {
+    fn may_share_actor(&self, kind: &'static str) -> bool {
+        kind == M::KIND || self.target.may_share_actor(kind)
+    }
+
+    fn keeps(&self, number: u64) -> bool {
+        self.backlog.as_ref().is_some_and(|backlog| number > backlog.spills_up_to)
+    }
+
+    fn forward_oldest(&mut self) {
         let Some(pending) = self.buffered.pop_front() else { return };
-        if pending.is_abandoned() {
-            return;
-        }
-
-        let PendingMessage { message, responder, stamp, .. } = pending;
-        let forwarded = Forwarded { msg: message, responder, sent_at: stamp.sent_at };
-        let future = stamp.span.in_scope(|| self.target.forward(forwarded));
-        self.waiting = future.map(|future| WaitingMessage { future, stamp });
-    }
-
-    fn drop_expired(&mut self, cx: &mut Context<'_>) {
-        let Some(timeout) = self.target.timeout() else { return };
-        loop {
-            // Each iteration checks the newest buffered message, and reads another if that one has expired. All older
-            // buffered messages have therefore been checked already.
-            if let Some(newest) = self.buffered.back() {
-                let is_request = newest.responder.is_some();
-                if !self.poll_expired(newest.stamp.sent_at, timeout, cx) {
-                    return;
-                }
-                // A one-way message stays buffered, however old it is.
-                if is_request {
-                    self.target.expired();
-                    self.buffered.pop_back();
-                }
+        // The message's `Drop` may panic, and this may be the thread of an unrelated caller.
+        let forwarded = catch(|| {
+            if pending.is_abandoned() {
+                return None;
             }
+            let PendingMessage { message, responder, stamp, .. } = pending;
+            let forwarded = Forwarded { msg: message, responder, sent_at: stamp.sent_at };
+            stamp.span.in_scope(|| self.target.forward(forwarded))
+        });
 
-            if self.buffered.len() >= MAX_BUFFERED {
-                return;
-            }
-            let has_read = self.read_one(cx);
-            if !has_read {
-                return;
-            }
+        if let Some(backlog) = &mut self.backlog {
+            backlog.spilled += 1;
+        } else if let Ok(Some(end)) = forwarded {
+            let spill_delay = FIRST_SPILL_DELAY;
+            self.backlog = Some(Backlog {
+                end,
+                spill_delay,
+                spill_at: now() + spill_delay,
+                spills_up_to: 0,
+                spilled: 0,
+            });
         }
     }
 
-    fn has_message_up_to(&self, number: u64) -> bool {
-        match &self.waiting {
-            Some(waiting) => waiting.stamp.number <= number,
-            None => self.buffered.front().is_some_and(|oldest| oldest.stamp.number <= number),
+    fn maintain(&mut self, cx: &mut Context<'_>) -> Option<Instant> {
+        self.backlog.take_if(|backlog| backlog.end.as_mut().poll(cx).is_ready());
+        let Some(backlog) = &mut self.backlog else {
+            return (!self.is_ready()).then(|| now() + READY_CHECK_INTERVAL);
+        };
+
+        if now() >= backlog.spill_at {
+            if std::mem::take(&mut backlog.spilled) < 2 * MAILBOX_CAPACITY {
+                backlog.spill_delay *= 2;
+            }
+            backlog.spill_at = now() + backlog.spill_delay;
+            backlog.spills_up_to = latest_sent();
         }
+        let spill_at = backlog.spill_at;
+        Some(self.drop_expired(cx).map_or(spill_at, |deadline| deadline.min(spill_at)))
     }
 
-    fn discard(&mut self, cx: &mut Context<'_>) -> usize {
-        // Read only up to the latest message, because a steady sender must not keep the node's thread in this loop.
-        let latest = latest_sent();
-        while self.buffered.back().is_none_or(|newest| newest.stamp.number < latest) {
-            let has_read = self.read_one(cx);
-            if !has_read {
-                break;
-            }
+    fn discard(&mut self, latest: u64, cx: &mut Context<'_>) -> usize {
+        let mut count = 0;
+        while self.poll_oldest(cx).is_some_and(|number| number <= latest) {
+            let _ = catch(|| self.buffered.pop_front().map(drop));
+            count += 1;
         }
-
-        let buffered = std::mem::take(&mut self.buffered);
-        let waiting = self.waiting.take();
-        if waiting.is_some() { buffered.len() + 1 } else { buffered.len() }
+        count
     }
 
     fn is_finished(&self) -> bool {
-        !self.receiver.connected()
-            && self.receiver.is_empty()
-            && self.buffered.is_empty()
-            && self.waiting.is_none()
+        !self.receiver.connected() && self.receiver.is_empty() && self.buffered.is_empty()
     }
 }

@@ -1,25 +1,25 @@
 //! Implements the `Recipient`s of peers, addresses and registered names.
 //!
-//! One task, called the forwarder, reads the mailboxes of all `Recipient`s for one destination. It forwards their
-//! messages in the order of sending. Only a message that waits for a slow handler can be overtaken, and only by the
-//! messages of other mailboxes.
-//!
-//! Each message gets an increasing number when it is sent. The forwarder merges the mailboxes by those numbers.
+//! Each destination has a *forwarder*, which moves the messages from the [mailboxes](mailbox) of its `Recipient`s into
+//! the send queue. It has one rule: **before a message is queued, so are the earlier messages for the same actor.** A
+//! task on the node's thread does the forwarding. A direct call to the destination obeys the same rule, and therefore
+//! first forwards the earlier messages itself.
 
 use std::any::{Any, TypeId};
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
-use std::future::poll_fn;
-use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll};
-use std::time::Instant;
+use std::cell::Cell;
+use std::ops::ControlFlow;
+use std::pin::pin;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, TryLockError};
+use std::task::{Context, Wake, Waker};
+use std::time::{Duration, Instant};
 
 use actix::{Addr, Recipient, WeakRecipient};
-use futures_util::future::join_all;
 use memberlist_protocol::internal::{SortedMap, lock};
-use memberlist_protocol::link::Lane;
-use tokio::sync::{mpsc, oneshot};
-use tokio::task::unconstrained;
+use memberlist_protocol::membership::NodeId;
+use tokio::sync::Notify;
+use tokio::task::yield_now;
 use tokio::time::timeout_at;
 
 use self::mailbox::{AnyMailbox, Mailbox, latest_sent};
@@ -28,7 +28,7 @@ use crate::context::NodeShared;
 use crate::context::actor_messages::ToDelegates;
 use crate::public_types::Stopped;
 use crate::public_types::peer_message::PeerMessage;
-use crate::runtime::Restarts;
+use crate::runtime::{Restarts, after};
 
 mod mailbox;
 
@@ -36,35 +36,47 @@ mod mailbox;
 const MAILBOX_CAPACITY: usize = 1024;
 
 /// The number of messages to forward before yielding to other tasks, as in actix's mailbox.
-const MAX_MESSAGES_PER_POLL: usize = 256;
+const MAX_MESSAGES_PER_TURN: usize = 256;
+
+/// The time after which the task tries again if another thread has locked the mailboxes.
+const BUSY_RETRY_DELAY: Duration = Duration::from_millis(1);
+
+thread_local! {
+    /// Whether this thread has locked the mailboxes of a forwarder. Its calls must then forward nothing themselves.
+    static IS_FORWARDING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// The receivers of a `Recipient`.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Destination {
+    /// A member's handlers with this number.
+    Handler(NodeId, u64),
+    /// The actors that are registered under this name.
+    Name(Box<str>),
+}
 
 /// The message type of a mailbox, and its [`Forward::settings`].
 type MailboxKey = (TypeId, String);
 
-enum Command {
-    /// Adds a mailbox. A mailbox is not `Send`, so the function creates it on the node's thread.
-    Add(MailboxKey, Box<dyn FnOnce() -> Box<dyn AnyMailbox> + Send>),
-    /// The forwarder drops the sender once it has forwarded the messages that precede this command.
-    Flush(oneshot::Sender<()>),
-    /// The forwarder drops its waiting messages, and responds with their number.
-    Discard(oneshot::Sender<usize>),
-}
+type KeyedMailbox = (MailboxKey, Box<dyn AnyMailbox>);
 
-/// The forwarders of a node, by [`Forward::destination`].
+/// The forwarders of a node.
 #[derive(Default)]
 pub(crate) struct Forwarders {
-    by_destination: Mutex<SortedMap<String, ForwarderHandle>>,
+    by_destination: Mutex<SortedMap<Destination, ForwarderHandle>>,
+    /// Whether `by_destination` has any entry, so that a direct call needs no lock in an application without them.
+    has_any: AtomicBool,
 }
 
-/// The part of a running [`Forwarder`] that other threads use.
+#[derive(Default)]
 struct ForwarderHandle {
     /// A `WeakRecipient` for each mailbox. Equal `Recipient`s share a mailbox, so that the forwarder has few to read.
     recipients: SortedMap<MailboxKey, Box<dyn Any + Send>>,
-    commands: mpsc::UnboundedSender<Command>,
+    forwarder: Arc<Forwarder>,
 }
 
 impl Forwarders {
-    /// Returns a `Recipient` whose messages are passed to `target` on the node's thread.
+    /// Returns a `Recipient` whose messages are passed to `target`.
     pub(crate) fn recipient<M: PeerMessage<Result: Send>>(
         self: &Arc<Self>,
         shared: &NodeShared,
@@ -73,18 +85,15 @@ impl Forwarders {
         if *shared.core.closing.borrow() {
             return Err(Stopped);
         }
-
-        // Only the types of the ordered lane share a forwarder. Each urgent or bulk type has its own.
-        let destination = match M::LANE {
-            Lane::Ordered => target.destination(),
-            Lane::Urgent | Lane::Bulk => format!("type {} for {}", M::KIND, target.destination()),
-        };
+        let destination = target.destination();
         let key = (TypeId::of::<M>(), target.settings());
 
         let mut forwarders = lock(&self.by_destination);
-        let forwarder =
-            forwarders.entry(destination.clone()).or_insert_with(|| self.start(shared, destination));
-        if let Some(existing) = forwarder.recipients.get(&key)
+        let handle = forwarders.entry(destination.clone()).or_default();
+        let is_new = handle.recipients.is_empty();
+        let forwarder = handle.forwarder.clone();
+        self.has_any.store(true, Relaxed);
+        if let Some(existing) = handle.recipients.get(&key)
             && let Some(existing) = existing.downcast_ref::<WeakRecipient<M>>()
             && let Some(recipient) = existing.upgrade()
         {
@@ -92,185 +101,222 @@ impl Forwarders {
         }
 
         let (sender, receiver) = actix::dev::channel::channel(MAILBOX_CAPACITY);
-        let create_mailbox = move || -> Box<dyn AnyMailbox> { Box::new(Mailbox::new(receiver, target)) };
-        let command = Command::Add(key.clone(), Box::new(create_mailbox));
-        forwarder.commands.send(command).map_err(|_| Stopped)?;
+        lock(&forwarder.added).push((key.clone(), Box::new(Mailbox::new(receiver, target))));
+        forwarder.wakeup.wake_by_ref();
 
         let recipient = Addr::new(sender).recipient();
-        forwarder.recipients.insert(key, Box::new(recipient.downgrade()));
+        handle.recipients.insert(key, Box::new(recipient.downgrade()));
+        drop(forwarders);
+
+        if is_new {
+            Task { forwarders: self.clone(), destination, forwarder }.spawn(shared)?;
+        }
         Ok(recipient)
     }
 
-    /// Waits until the messages that were sent before this call are in the send queues. At the deadline, drops all
-    /// waiting messages. Returns the number of dropped messages.
-    pub(crate) async fn flush(&self, deadline: Instant) -> usize {
-        let flushed = timeout_at(deadline.into(), self.command_all(Command::Flush)).await;
-        if flushed.is_ok() {
-            return 0;
+    /// Queues the messages in `Recipient`s that must precede a direct call of this `kind`.
+    #[inline]
+    pub(crate) fn forward_earlier(&self, kind: &'static str, destination: impl FnOnce() -> Destination) {
+        if self.has_any.load(Relaxed) && !IS_FORWARDING.get() {
+            self.forward_earlier_to(kind, &destination());
         }
-        let dropped_by_forwarder = self.command_all(Command::Discard).await;
-        dropped_by_forwarder.into_iter().sum()
     }
 
-    /// Sends a command to every forwarder, and waits until each of them has responded or dropped the response channel.
-    async fn command_all<T>(&self, command: fn(oneshot::Sender<T>) -> Command) -> Vec<T> {
-        let mut pending = Vec::new();
-        for forwarder in lock(&self.by_destination).values() {
-            let (responder, response) = oneshot::channel();
-            let _ = forwarder.commands.send(command(responder));
-            pending.push(response);
-        }
-        join_all(pending).await.into_iter().flatten().collect()
-    }
+    fn forward_earlier_to(&self, kind: &'static str, destination: &Destination) {
+        let forwarder = lock(&self.by_destination).get(destination).map(|handle| handle.forwarder.clone());
+        let Some(forwarder) = forwarder else { return };
 
-    /// Starts the forwarder for `destination` on the node's thread.
-    fn start(self: &Arc<Self>, shared: &NodeShared, destination: String) -> ForwarderHandle {
-        let (sender, commands) = mpsc::unbounded_channel();
-        let forwarders = self.clone();
-        let restarts = Restarts::new(&shared.core, "recipient");
-        let spawn_forwarder = async move {
-            let mut forwarder = Forwarder {
-                forwarders,
-                destination,
-                commands,
-                mailboxes: Vec::new(),
-                oldest_messages: BinaryHeap::new(),
-                flushes: Vec::new(),
-            };
-            // tokio's cooperative budget would hide new mailboxes, whose messages would then be overtaken.
-            restarts.spawn_task(async move || unconstrained(poll_fn(|cx| forwarder.poll(cx))).await);
-        };
-
-        // If the node has stopped, this closes the channel, which the caller reports.
-        let _ = shared.mailboxes.delegates.push_unbounded(ToDelegates::Work(Box::pin(spawn_forwarder)));
-        ForwarderHandle { recipients: SortedMap::new(), commands: sender }
-    }
-}
-
-/// The state of the task that forwards the messages for one destination.
-struct Forwarder {
-    forwarders: Arc<Forwarders>,
-    destination: String,
-    commands: mpsc::UnboundedReceiver<Command>,
-    mailboxes: Vec<(MailboxKey, Box<dyn AnyMailbox>)>,
-    /// The oldest message of each mailbox, with the lowest number on top. Omits the messages that may be overtaken.
-    oldest_messages: BinaryHeap<Reverse<OldestMessage>>,
-    flushes: Vec<PendingFlush>,
-}
-
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct OldestMessage {
-    number: u64,
-    mailbox_index: usize,
-}
-
-struct PendingFlush {
-    /// The number of the last message that the flush waits for.
-    last_number: u64,
-    /// Dropping this sender completes the flush.
-    _done: oneshot::Sender<()>,
-}
-
-impl Forwarder {
-    /// Forwards messages. Returns `Ready` when all `Recipient`s have been dropped.
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        // A message that is sent after this point must wait for the next call, because the sender's previous message
-        // may reach a mailbox that has already been found empty.
-        let latest = latest_sent();
-        while let Poll::Ready(Some(command)) = self.commands.poll_recv(cx) {
-            self.execute(command, cx);
-        }
-
-        let is_blocked = self.forward_up_to(latest, cx);
-        // Requests can expire only in a mailbox that cannot forward.
-        for (_, mailbox) in &mut self.mailboxes {
-            if is_blocked || mailbox.is_waiting() {
-                mailbox.drop_expired(cx);
+        let own_number = latest_sent() + 1;
+        forwarder.turn(&mut lock(&forwarder.mailboxes), |mut turn| {
+            while let Some((index, _)) = turn.first_before(own_number, kind) {
+                turn.mailboxes[index].1.forward_oldest();
+                // A backlog may have begun, which the task must watch.
+                turn.cx.waker().wake_by_ref();
             }
-        }
-
-        self.complete_flushes();
-        self.remove_finished()
-    }
-
-    /// Forwards messages in order, up to the number `latest`. Returns whether all mailboxes are blocked, because the
-    /// oldest message waits for capacity in the send queue.
-    fn forward_up_to(&mut self, latest: u64, cx: &mut Context<'_>) -> bool {
-        self.oldest_messages.clear();
-        for mailbox_index in 0..self.mailboxes.len() {
-            self.note_oldest_message(mailbox_index, cx);
-        }
-
-        let mut forwarded = 0;
-        while let Some(Reverse(OldestMessage { number, mailbox_index })) = self.oldest_messages.pop() {
-            let is_for_next_poll = number > latest || forwarded == MAX_MESSAGES_PER_POLL;
-            if is_for_next_poll {
-                cx.waker().wake_by_ref();
-                break;
-            }
-            let (_, mailbox) = &mut self.mailboxes[mailbox_index];
-            // The oldest message of all waits for capacity, and no other message may overtake it.
-            if mailbox.is_waiting() {
-                return true;
-            }
-
-            mailbox.forward_next();
-            forwarded += 1;
-            self.note_oldest_message(mailbox_index, cx);
-        }
-        false
-    }
-
-    /// Polls a mailbox, and adds its oldest message to `oldest_messages`.
-    fn note_oldest_message(&mut self, mailbox_index: usize, cx: &mut Context<'_>) {
-        let (_, mailbox) = &mut self.mailboxes[mailbox_index];
-        if let Some(number) = mailbox.poll_oldest_number(cx) {
-            self.oldest_messages.push(Reverse(OldestMessage { number, mailbox_index }));
-        }
-    }
-
-    /// Completes the flushes whose messages are all in the send queue.
-    fn complete_flushes(&mut self) {
-        // Removing a flush drops its sender, which completes it.
-        self.flushes.retain(|flush| {
-            self.mailboxes.iter().any(|(_, mailbox)| mailbox.has_message_up_to(flush.last_number))
         });
     }
 
-    fn execute(&mut self, command: Command, cx: &mut Context<'_>) {
-        match command {
-            Command::Add(key, create_mailbox) => self.mailboxes.push((key, create_mailbox())),
-            Command::Flush(done) => {
-                self.flushes.push(PendingFlush { last_number: latest_sent(), _done: done });
+    /// Returns a function that tells whether a message that has been sent by now is still in a `Recipient`.
+    pub(crate) fn watch_messages(&self) -> impl Fn() -> bool {
+        let latest = latest_sent();
+        move || {
+            self.count_mailboxes(|mailbox, cx| {
+                usize::from(mailbox.poll_oldest(cx).is_some_and(|number| number <= latest))
+            }) > 0
+        }
+    }
+
+    /// Drops the messages in all `Recipient`s, and returns their number.
+    pub(crate) fn discard(&self) -> usize {
+        // A steady sender must not keep the node's thread in this loop.
+        let latest = latest_sent();
+        self.count_mailboxes(|mailbox, cx| mailbox.discard(latest, cx))
+    }
+
+    fn count_mailboxes(&self, count: impl Fn(&mut dyn AnyMailbox, &mut Context<'_>) -> usize) -> usize {
+        let forwarders: Vec<_> =
+            lock(&self.by_destination).values().map(|handle| handle.forwarder.clone()).collect();
+        let mut total = 0;
+        for forwarder in forwarders {
+            forwarder.turn(&mut lock(&forwarder.mailboxes), |Turn { mailboxes, mut cx }| {
+                total +=
+                    mailboxes.iter_mut().map(|(_, mailbox)| count(&mut **mailbox, &mut cx)).sum::<usize>();
+            });
+        }
+        total
+    }
+}
+
+/// The mailboxes of one destination.
+#[derive(Default)]
+struct Forwarder {
+    mailboxes: Mutex<Vec<KeyedMailbox>>,
+    /// The new mailboxes. They have their own lock, because `mailboxes` stays locked while application code runs.
+    added: Mutex<Vec<KeyedMailbox>>,
+    wakeup: Arc<Wakeup>,
+}
+
+/// Wakes a forwarder's task, whichever thread has polled its mailboxes.
+#[derive(Default)]
+struct Wakeup(Notify);
+
+impl Wake for Wakeup {
+    fn wake(self: Arc<Self>) {
+        self.0.notify_one();
+    }
+}
+
+impl Forwarder {
+    fn turn<R>(&self, mailboxes: &mut Vec<KeyedMailbox>, work: impl FnOnce(Turn<'_>) -> R) -> R {
+        mailboxes.append(&mut lock(&self.added));
+        let waker = Waker::from(self.wakeup.clone());
+
+        IS_FORWARDING.set(true);
+        let result = work(Turn { mailboxes, cx: Context::from_waker(&waker) });
+        IS_FORWARDING.set(false);
+        result
+    }
+}
+
+/// The access of one thread to a forwarder's mailboxes.
+struct Turn<'a> {
+    mailboxes: &'a mut Vec<KeyedMailbox>,
+    cx: Context<'a>,
+}
+
+impl Turn<'_> {
+    /// Returns the index of the mailbox with the oldest of the selected messages, and the number of that message.
+    fn oldest(&mut self, selects: impl Fn(&dyn AnyMailbox, u64) -> bool) -> Option<(usize, u64)> {
+        let candidates = self.mailboxes.iter_mut().enumerate().filter_map(|(index, (_, mailbox))| {
+            let number = mailbox.poll_oldest(&mut self.cx)?;
+            (selects(&**mailbox, number) && mailbox.is_ready()).then_some((index, number))
+        });
+        candidates.min_by_key(|(_, number)| *number)
+    }
+
+    /// Returns the first of the messages that must be queued before the message with this `number` and `kind`.
+    fn first_before(&mut self, number: u64, kind: &'static str) -> Option<(usize, u64)> {
+        let earlier = self.oldest(|mailbox, other| other < number && mailbox.may_share_actor(kind))?;
+        Some(self.first_needed_by(earlier))
+    }
+
+    /// Returns the first message that must be queued so that the oldest message of a mailbox can be.
+    fn first_needed_by(&mut self, (index, number): (usize, u64)) -> (usize, u64) {
+        self.first_before(number, self.mailboxes[index].1.kind()).unwrap_or((index, number))
+    }
+
+    /// Forwards a limited number of the messages up to `latest`. Returns the time at which a mailbox next has work.
+    fn forward_batch(&mut self, latest: u64) -> Option<Instant> {
+        self.maintain();
+        for _ in 0..MAX_MESSAGES_PER_TURN {
+            let Some(oldest) = self.oldest(|mailbox, number| !mailbox.keeps(number)) else { break };
+            if oldest.1 > latest {
+                break;
             }
-            Command::Discard(responder) => {
-                let mut discarded = 0;
-                for (_, mailbox) in &mut self.mailboxes {
-                    discarded += mailbox.discard(cx);
-                }
-                let _ = responder.send(discarded);
+            let (index, _) = self.first_needed_by(oldest);
+            self.mailboxes[index].1.forward_oldest();
+        }
+
+        let due = self.maintain();
+        if self.oldest(|mailbox, number| !mailbox.keeps(number)).is_some() {
+            self.cx.waker().wake_by_ref();
+        }
+        due
+    }
+
+    fn maintain(&mut self) -> Option<Instant> {
+        self.mailboxes.iter_mut().filter_map(|(_, mailbox)| mailbox.maintain(&mut self.cx)).min()
+    }
+}
+
+/// The task of a forwarder. It ends when all `Recipient`s have been dropped.
+struct Task {
+    forwarders: Arc<Forwarders>,
+    destination: Destination,
+    forwarder: Arc<Forwarder>,
+}
+
+impl Task {
+    fn spawn(self, shared: &NodeShared) -> Result<(), Stopped> {
+        let restarts = Restarts::new(&shared.core, "recipient");
+        let spawn = async move { restarts.spawn_task(async move || self.run().await) };
+        shared.mailboxes.delegates.push_unbounded(ToDelegates::Work(Box::pin(spawn))).map_err(|_| Stopped)
+    }
+
+    async fn run(&self) {
+        loop {
+            let ControlFlow::Continue(due) = self.take_turn() else { return };
+            let mut woken = pin!(self.forwarder.wakeup.0.notified());
+            if woken.as_mut().enable() {
+                yield_now().await;
+            } else if let Some(due) = due {
+                let _ = timeout_at(due.into(), woken).await;
+            } else {
+                woken.await;
             }
         }
     }
 
-    /// Removes the mailboxes without `Recipient`s and messages. Returns `Ready` if no mailbox remains.
-    fn remove_finished(&mut self) -> Poll<()> {
-        if !self.mailboxes.iter().any(|(_, mailbox)| mailbox.is_finished()) {
-            return Poll::Pending;
+    fn take_turn(&self) -> ControlFlow<(), Option<Instant>> {
+        // A message that is sent after this point must wait for the next turn, because the sender's previous message
+        // may reach a mailbox that has already been found empty.
+        let latest = latest_sent();
+        let mut mailboxes = match self.forwarder.mailboxes.try_lock() {
+            Ok(mailboxes) => mailboxes,
+            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
+            // A direct call is forwarding, which may take long.
+            Err(TryLockError::WouldBlock) => return ControlFlow::Continue(Some(after(BUSY_RETRY_DELAY))),
+        };
+        let due = self.forwarder.turn(&mut mailboxes, |mut turn| turn.forward_batch(latest));
+        if !mailboxes.iter().any(|(_, mailbox)| mailbox.is_finished()) {
+            return ControlFlow::Continue(due);
         }
 
         // No mailbox gets a new `Recipient` while this lock is held.
         let mut forwarders = lock(&self.forwarders.by_destination);
-        let Some(handle) = forwarders.get_mut(&self.destination) else { return Poll::Ready(()) };
-        for (key, _) in self.mailboxes.extract_if(.., |(_, mailbox)| mailbox.is_finished()) {
+        let Some(handle) = forwarders.get_mut(&self.destination) else { return ControlFlow::Break(()) };
+        for (key, _) in mailboxes.extract_if(.., |(_, mailbox)| mailbox.is_finished()) {
             handle.recipients.remove(&key);
         }
-        // Unlike `self.mailboxes`, this table includes the mailboxes whose `Add` command is still queued.
+        // Unlike `mailboxes`, this table includes the mailboxes that have just been added.
         if !handle.recipients.is_empty() {
-            return Poll::Pending;
+            return ControlFlow::Continue(due);
         }
-
         forwarders.remove(&self.destination);
-        Poll::Ready(())
+        self.forwarders.has_any.store(!forwarders.is_empty(), Relaxed);
+        ControlFlow::Break(())
+    }
+}
+
+impl Drop for Task {
+    /// Closes the mailboxes when the node stops, so that their senders get errors.
+    fn drop(&mut self) {
+        let mut forwarders = lock(&self.forwarders.by_destination);
+        if forwarders
+            .get(&self.destination)
+            .is_some_and(|handle| Arc::ptr_eq(&handle.forwarder, &self.forwarder))
+        {
+            forwarders.remove(&self.destination);
+        }
     }
 }

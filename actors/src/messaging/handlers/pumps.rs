@@ -3,7 +3,7 @@
 //! A [pump](super::pump) is the task that passes queued messages to an actor, through one [feed](super::feed) for each
 //! handler. The handlers of one actor share a pump, which keeps their messages in order.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 
@@ -20,6 +20,7 @@ use crate::runtime::tasks::LocalTask;
 #[derive(Clone, Default)]
 pub(super) struct Pumps {
     by_actor: Rc<RefCell<SortedMap<ActorId, PumpAddress>>>,
+    started: Rc<Cell<u64>>,
 }
 
 /// The state through which a feed is added to a running pump.
@@ -47,7 +48,8 @@ impl Pumps {
             return FeedReservation { waker, new_feeds: pump.new_feeds.clone(), task: None };
         }
 
-        let waker = FeedWaker::for_new_pump();
+        self.started.update(|count| count + 1);
+        let waker = FeedWaker::for_new_pump(self.started.get());
         let wakeups = waker.pump.clone();
         let new_feeds = Arc::new(Mutex::new(Some(Vec::new())));
         if let Some(actor) = actor {

@@ -37,6 +37,8 @@ pub(super) trait MessageQueue: ClosedQueue {
     /// Returns the handler's thread and its arbiter, if they are known and the thread is not the node's.
     fn thread(&self) -> Option<&(ThreadId, ArbiterHandle)>;
 
+    fn pump_number(&self) -> u64;
+
     fn len(&self) -> usize;
 
     /// Returns whether a message has ever been queued.
@@ -207,18 +209,17 @@ impl<T: Handled> HandlerQueue<T> {
         self.is_closed.load(Relaxed)
     }
 
-    /// Returns whether the queue can accept a message of `len` bytes. `can_pause` is true if the sender
-    /// uses a link. Such a sender may still have messages in flight when it is asked to pause, so a
-    /// higher limit applies to it.
+    /// Returns whether the queue can accept a message of `len` bytes. A higher limit applies to a reliable message,
+    /// because it may have been in flight when its sender was asked to pause, or be a broadcast, which has no pause.
     #[inline]
-    pub(super) fn has_room(&self, len: usize, can_pause: bool) -> bool {
+    pub(super) fn has_room(&self, len: usize, is_reliable: bool) -> bool {
         // The usual case needs no lock.
         if len < self.free_bytes.load(Relaxed) {
             return true;
         }
 
         let state = lock(&self.state);
-        !self.limits.is_full(state.load) || (can_pause && self.limits.has_room(state.load, len))
+        !self.limits.is_full(state.load) || (is_reliable && self.limits.has_room(state.load, len))
     }
 
     /// Changes the load, and updates the counters that depend on it. Returns the new value of `free_bytes`.
@@ -336,6 +337,10 @@ impl<T: Handled> MessageQueue for HandlerQueue<T> {
 
     fn thread(&self) -> Option<&(ThreadId, ArbiterHandle)> {
         self.feed_waker.pump.thread.get()
+    }
+
+    fn pump_number(&self) -> u64 {
+        self.feed_waker.pump.number
     }
 
     fn len(&self) -> usize {

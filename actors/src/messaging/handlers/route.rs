@@ -121,8 +121,7 @@ where
         };
 
         // Check the capacity first, to avoid decoding a message that will be refused.
-        let can_pause = incoming.paused_kinds.is_some();
-        if !queue.has_room(incoming.bytes.len(), can_pause) {
+        if !queue.has_room(incoming.bytes.len(), incoming.reliable) {
             queue.report_full();
             return refuse(incoming.responder.take(), Receipt::Busy);
         }

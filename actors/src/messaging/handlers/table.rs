@@ -11,6 +11,7 @@ use std::thread::ThreadId;
 use actix_rt::ArbiterHandle;
 use memberlist_protocol::internal::{SortedMap, SortedSet, ignore_poison, lock};
 use memberlist_protocol::wire::handler_name::HandlerName;
+use memberlist_protocol::wire::link::ServedBy;
 use memberlist_protocol::wire::message::Receipt;
 use memberlist_protocol::wire::tagged_kind::untag;
 
@@ -129,14 +130,13 @@ impl Routes {
         }
 
         let bytes = incoming.bytes.to_bytes();
-        let can_pause = incoming.paused_kinds.is_some();
         // The message counts as refused until a handler has queued it.
         let mut receipt = Receipt::Busy;
         for UntypedHandler { queue, .. } in &self.untyped {
             if !queue.is_open() {
                 continue;
             }
-            if !queue.has_room(bytes.len(), can_pause) {
+            if !queue.has_room(bytes.len(), incoming.reliable) {
                 queue.report_full();
                 continue;
             }
@@ -258,7 +258,7 @@ impl HandlerTable {
         if !check_same_type(core, served_type, &route.message_type) {
             return false;
         }
-        let kind = route.name.kind;
+        let HandlerName { kind, number } = route.name;
 
         // Close the previous queue under the lock, so that its pump knows of it before the new queue gets a message.
         let mut routes = self.write();
@@ -269,6 +269,10 @@ impl HandlerTable {
         }
         drop(routes);
 
+        // Peers learn of a numbered handler only after it exists, and it keeps its actor.
+        if number == 0 {
+            core.intake.handlers_changed.notify_waiters();
+        }
         if replaced_queue.is_some() {
             // A panic in the application's log subscriber must not lose the new handler.
             let _ = catch(|| {
@@ -287,6 +291,8 @@ impl HandlerTable {
     pub(super) fn add_untyped(&self, subscription_id: u64, queue: Arc<HandlerQueue<UserBytes>>) {
         let mut routes = self.write();
         routes.untyped.retain(|handler| handler.queue.is_open());
+        // A peer that asks again must wait for this lock.
+        queue.core.intake.handlers_changed.notify_waiters();
         routes.untyped.push(UntypedHandler { subscription_id, queue });
     }
 
@@ -303,6 +309,15 @@ impl HandlerTable {
         let route = routes.find(name).map(Arc::as_ref);
         let thread = route.and_then(Route::thread);
         deliver(&FoundHandler { routes: &routes, mismatches: &self.mismatches, route, thread })
+    }
+
+    /// Returns the actor behind the named handler, or `None` if no such handler is running.
+    pub(crate) fn served_by(&self, name: HandlerName<'_>) -> Option<ServedBy> {
+        let routes = self.read();
+        match routes.queues(name).find(|queue| queue.is_open()) {
+            Some(queue) => Some(ServedBy::Actor(queue.pump_number())),
+            None => routes.find(name).filter(|route| route.is_open()).map(|_| ServedBy::Alone),
+        }
     }
 
     /// Removes the named handler if it has stopped.

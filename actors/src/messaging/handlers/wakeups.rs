@@ -23,6 +23,8 @@ pub(super) type FeedId = u64;
 
 /// The state that a pump shares with the queues of its feeds.
 pub(super) struct WokenFeeds {
+    /// Tells peers which handlers belong to the same actor.
+    pub(super) number: u64,
     state: Mutex<WakeState>,
     /// Set when the pump moves from the node's thread to the actor's thread.
     pub(super) thread: OnceLock<(ThreadId, ArbiterHandle)>,
@@ -130,8 +132,9 @@ pub(super) struct FeedWaker {
 
 impl FeedWaker {
     /// Creates the waker for the first feed of a pump.
-    pub(super) fn for_new_pump() -> Self {
+    pub(super) fn for_new_pump(number: u64) -> Self {
         let pump = WokenFeeds {
+            number,
             state: Mutex::new(WakeState { feed_count: 1, ..WakeState::default() }),
             thread: OnceLock::new(),
             progress: ActorProgress::default(),

@@ -18,11 +18,14 @@ use tokio::time::Instant;
 
 use crate::context::datagrams::Target;
 use crate::messaging::context::MessagingContext;
+use crate::messaging::forwarder::Destination;
 use crate::messaging::message_bytes::{MessageBytes, encode_message};
 use crate::messaging::outcome::{self, OutcomeReceiver, UnseenFailure, UnseenFailures};
-use crate::messaging::requests::Response;
+use crate::messaging::requests::{Response, SendMode};
 use crate::messaging::send_queues::delivery::DeliveryReport;
-use crate::messaging::send_queues::{Link, LinkStatus, MessageKind, OutboundMessage, WhenFull, losses};
+use crate::messaging::send_queues::{
+    Link, LinkStatus, MessageKind, Order, OutboundMessage, WhenFull, losses,
+};
 use crate::public_types::message_type::{FindType, MessageType};
 use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::{AskError, Cause, NotSent, SendError, peer_message};
@@ -41,9 +44,7 @@ mod upload;
 #[derive(Clone)]
 pub struct Peer {
     id: NodeId,
-    /// The ID of the remote handler that receives the messages. A peer can register several handlers for one
-    /// message type under different IDs. ID 0 selects the default handler.
-    pub(super) number: u64,
+    pub(super) mode: SendMode,
     /// False for a numbered handler, whose casts travel over the link.
     uses_datagrams: bool,
     /// False for the library's one-way messages, whose losses it repairs or reports elsewhere.
@@ -63,6 +64,27 @@ pub(super) enum TraceSource {
     Fixed(Option<TraceContext>),
 }
 
+/// The constants of a message type that decide how it is sent.
+struct MessageClass {
+    kind: &'static str,
+    lane: Lane,
+    find_type: Option<FindType>,
+    is_library: bool,
+}
+
+impl MessageClass {
+    const UNTYPED: Self = Self { kind: "", lane: Lane::Ordered, find_type: None, is_library: false };
+
+    const fn of<M: PeerMessage>() -> Self {
+        Self {
+            kind: M::KIND,
+            lane: M::LANE,
+            find_type: Some(MessageType::of::<M>),
+            is_library: M::IS_LIBRARY,
+        }
+    }
+}
+
 impl std::fmt::Debug for Peer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("Peer").field(&self.id).finish()
@@ -73,7 +95,7 @@ impl Peer {
     pub(crate) fn new(id: NodeId, node: Arc<MessagingContext>) -> Self {
         Self {
             id,
-            number: 0,
+            mode: SendMode::DEFAULT,
             uses_datagrams: true,
             logs_losses: true,
             trace: TraceSource::Hook,
@@ -85,7 +107,17 @@ impl Peer {
 
     /// Returns a handle that sends to the peer's handlers with the ID `number`.
     pub(crate) fn into_numbered(self, number: u64) -> Self {
-        Self { number, uses_datagrams: false, ..self }
+        Self { mode: SendMode { handler_number: number, ..self.mode }, uses_datagrams: false, ..self }
+    }
+
+    /// Returns a handle whose messages go into the overflow if the queue is full.
+    pub(crate) fn into_overflowing(self, when_full: WhenFull) -> Self {
+        Self { mode: SendMode { when_full, ..self.mode }, ..self }
+    }
+
+    /// Returns a handle whose messages do not wait for a starting replica.
+    pub(crate) fn into_impatient(self) -> Self {
+        Self { mode: SendMode { order: Order::ServedActor, ..self.mode }, ..self }
     }
 
     /// Returns a handle that does not log the losses of its one-way messages.
@@ -113,7 +145,7 @@ impl Peer {
     /// Returns the name that identifies the peer's handler for messages of the given `kind`.
     pub(crate) fn handler(&self, kind: &'static str) -> HandlerName<'static> {
         // Handlers of untyped bytes are not numbered.
-        let number = if kind.is_empty() { 0 } else { self.number };
+        let number = if kind.is_empty() { 0 } else { self.mode.handler_number };
         HandlerName { kind, number }
     }
 
@@ -337,7 +369,8 @@ impl Peer {
     /// # Errors
     /// - [`AskError::Send`] if the request could not be queued.
     /// - [`AskError::NotSent`] if delivery failed or could not be confirmed.
-    /// - [`AskError::Timeout`] if no response arrived in time.
+    /// - [`AskError::Timeout`] if no response arrived in time. A request that has not left this node by then fails
+    ///   with `NotSent::Never(Expired)` instead.
     /// - [`AskError::HandlerGone`] if the handler stopped or panicked.
     /// - [`AskError::Reply`] if the response could not be encoded or decoded.
     #[doc(alias = "request", alias = "rpc")]
@@ -363,7 +396,7 @@ impl Peer {
         deadline: Instant,
     ) -> Result<Response, SendError> {
         let bytes = encode_message(message)?;
-        self.queue_request::<M>(bytes, deadline, WhenFull::Fail)
+        self.queue_request::<M>(bytes, deadline, self.mode.when_full)
     }
 
     /// Queues a request like [`ask`](Self::ask), but waits for capacity if the queue is full.
@@ -387,7 +420,7 @@ impl Peer {
         let deadline = Instant::from_std(after(timeout));
 
         let try_queue = || {
-            // Once queued, even an expired request would have an unknown outcome. `Full` instead keeps it waiting until
+            // Once sent, even an expired request would have an unknown outcome. `Full` instead keeps it waiting until
             // the timeout below ends the wait.
             if Instant::now() >= deadline {
                 return Err(SendError::Full);
@@ -423,7 +456,8 @@ impl Peer {
         timeout: Duration,
     ) -> impl Future<Output = Result<M::Result, AskError>> + Send + use<M> {
         let deadline = Instant::from_std(after(timeout));
-        let queued = bytes.and_then(|bytes| self.queue_request::<M>(bytes.into(), deadline, WhenFull::Fail));
+        let queued =
+            bytes.and_then(|bytes| self.queue_request::<M>(bytes.into(), deadline, self.mode.when_full));
         let queued = queued.inspect_err(|error| self.report_refused(M::KIND, error));
 
         let node = self.node.clone();
@@ -439,9 +473,8 @@ impl Peer {
         deadline: Instant,
         when_full: WhenFull,
     ) -> Result<Response, SendError> {
-        let handler = self.handler(M::KIND);
-        let trace = self.trace_context();
-        self.node.queue_request::<M>(&self.id, handler, bytes, deadline, when_full, trace)
+        let mode = SendMode { when_full, ..self.mode };
+        self.node.queue_request::<M>(&self.id, mode, bytes, deadline, self.trace_context())
     }
 
     /// Sends untyped bytes over the link, like `SendReliable` in HashiCorp memberlist. Prefer
@@ -457,7 +490,7 @@ impl Peer {
     /// Returns the same errors as [`send`](Self::send).
     #[doc(alias = "SendReliable")]
     pub fn send_bytes(&self, bytes: Bytes) -> Result<Sent, SendError> {
-        self.queue_with_outcome("", Lane::Ordered, None, bytes.into(), None)
+        self.queue_with_outcome(&MessageClass::UNTYPED, bytes.into(), None)
     }
 
     /// Returns the size of the largest message or response that this node sends or accepts, in bytes; see
@@ -481,29 +514,27 @@ impl Peer {
         bytes: MessageBytes,
         if_unseen: Option<&UnseenFailure>,
     ) -> Result<Sent, SendError> {
-        self.queue_with_outcome(M::KIND, M::LANE, Some(MessageType::of::<M>), bytes, if_unseen)
+        self.queue_with_outcome(&const { MessageClass::of::<M>() }, bytes, if_unseen)
     }
 
-    /// Queues a one-way message, and returns a future for its delivery outcome. Untyped bytes have an empty `kind` and
-    /// no `find_type`. Only a sender that waits for capacity passes `if_unseen`.
+    /// Queues a one-way message, and returns a future for its delivery outcome. Only a sender that waits for capacity
+    /// passes `if_unseen`.
     fn queue_with_outcome(
         &self,
-        kind: &'static str,
-        lane: Lane,
-        find_type: Option<FindType>,
+        class: &MessageClass,
         bytes: MessageBytes,
         if_unseen: Option<&UnseenFailure>,
     ) -> Result<Sent, SendError> {
-        let when_full = if if_unseen.is_some() { WhenFull::Wait } else { WhenFull::Fail };
+        let when_full = if if_unseen.is_some() { WhenFull::Wait } else { self.mode.when_full };
         let (sender, receiver) = outcome::channel(&self.node.core.stopped, if_unseen);
         let report =
             if self.logs_losses { DeliveryReport::One(sender) } else { DeliveryReport::Unlogged(sender) };
 
-        if let Err(error) = self.queue_one_way(kind, lane, find_type, bytes, report, when_full) {
+        if let Err(error) = self.queue_one_way(class, bytes, report, when_full) {
             receiver.mark_failure_as_seen();
             let will_retry = when_full == WhenFull::Wait && error == SendError::Full;
             if self.logs_losses && !will_retry {
-                self.report_refused(kind, &error);
+                self.report_refused(class.kind, &error);
             }
             return Err(error);
         }
@@ -514,13 +545,12 @@ impl Peer {
     #[inline(always)]
     fn queue_one_way(
         &self,
-        kind: &'static str,
-        lane: Lane,
-        find_type: Option<FindType>,
+        class: &MessageClass,
         bytes: MessageBytes,
         report: DeliveryReport,
         when_full: WhenFull,
     ) -> Result<(), SendError> {
+        let MessageClass { kind, lane, find_type, is_library } = *class;
         let handler = self.handler(kind);
         // Handlers of untyped bytes get no span.
         let is_typed = find_type.is_some();
@@ -537,8 +567,19 @@ impl Peer {
             }
         };
 
-        let kind = MessageKind::Tell(handler);
-        let outbound = OutboundMessage { kind, find_type, bytes, report, trace, position: 0, when_full };
+        let order = if is_library {
+            // The library orders its unlogged messages itself.
+            if self.logs_losses { Order::Handler } else { Order::Connection }
+        } else {
+            self.node.forwarders.forward_earlier(kind, || self.destination());
+            self.mode.order
+        };
+
+        let mut outbound = OutboundMessage::new(MessageKind::Tell(handler), bytes, report);
+        outbound.find_type = find_type;
+        outbound.trace = trace;
+        outbound.when_full = when_full;
+        outbound.order = order;
         link.send(&self.node.core, lane, outbound).map_err(|(error, _report)| error)
     }
 
@@ -551,21 +592,14 @@ impl Peer {
         Ok(link)
     }
 
-    /// Queues the message of a `Recipient` like [`send_wait`](Self::send_wait). A failed delivery is only logged.
-    pub(super) async fn forward<M: PeerMessage>(&self, message: &M) -> Result<(), SendError> {
+    /// Queues the message of a `Recipient`. A failed delivery is only logged.
+    pub(super) fn forward<M: PeerMessage>(&self, message: &M) -> Result<(), SendError> {
         let bytes = encode_message(message)?;
-        let find_type: Option<FindType> = Some(MessageType::of::<M>);
-        let try_queue = || {
-            self.queue_one_way(
-                M::KIND,
-                M::LANE,
-                find_type,
-                bytes.clone(),
-                DeliveryReport::Log,
-                WhenFull::Wait,
-            )
-        };
-        self.node.queue_in_turn(&self.id, self.handler(M::KIND), try_queue).await
+        self.queue_one_way(&MessageClass::of::<M>(), bytes, DeliveryReport::Log, WhenFull::AlwaysOverflow)
+    }
+
+    pub(super) fn destination(&self) -> Destination {
+        Destination::Handler(self.id.clone(), self.mode.handler_number)
     }
 
     /// Pings the member and returns the round-trip time; see [`Cluster::ping`](crate::Cluster::ping).
@@ -621,7 +655,7 @@ fn missing_member_error(core: &Core) -> SendError {
 /// | Sent, but not acknowledged | `NotSent::Unknown(PeerDead)` or `Unknown(LinkLost)`. The outcome is unknown. |
 ///
 /// A pending `ask` fails with the error from the table, wrapped in `AskError::NotSent`. If the request's
-/// deadline expires before the peer is declared dead, the `ask` fails with `Timeout` instead. New calls to
+/// deadline expires before the peer is declared dead, the `ask` times out instead. New calls to
 /// `send` fail immediately with `SendError::Gone`.
 ///
 /// If the peer has left or restarted, pending messages fail in the same way, but the reported cause is

@@ -11,7 +11,9 @@ use std::time::Duration;
 
 use memberlist_protocol::config::Config;
 use memberlist_protocol::wire::WireError;
-use memberlist_protocol::wire::link::{FlowControl, Frame, MessageFrame, TraceFrame, TypeFrame, read};
+use memberlist_protocol::wire::link::{
+    ActorFrame, FlowControl, Frame, MessageFrame, TraceFrame, TypeFrame, read,
+};
 use tokio::io::AsyncWrite;
 use tokio::task::yield_now;
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -68,6 +70,11 @@ pub(super) trait LinkEnd {
 
     /// Handles a frame that describes a message type.
     fn on_type_frame(&mut self, _: TypeFrame<'_>) -> Result<(), StreamError> {
+        Err(WireError::Kind.into())
+    }
+
+    /// Handles a question about an actor at the receiving end, and its answer at the sending end.
+    fn on_actor_frame(&mut self, _: ActorFrame<'_>) -> Result<(), StreamError> {
         Err(WireError::Kind.into())
     }
 
@@ -387,6 +394,8 @@ fn handle_other_frame(bytes: &[u8], end: &mut impl LinkEnd) -> Result<(), Stream
         end.on_type_frame(frame?)
     } else if let Some(frame) = TraceFrame::read(bytes) {
         end.on_trace(frame)
+    } else if let Some(frame) = ActorFrame::read(bytes) {
+        end.on_actor_frame(frame?)
     } else {
         Err(WireError::Kind.into())
     }

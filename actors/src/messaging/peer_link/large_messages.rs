@@ -1,9 +1,8 @@
 //! The bulk connection of a link. Large messages use this separate connection so that they do not delay small
 //! messages.
 //!
-//! Each large message must be acknowledged before the next is sent. The few small messages that use this
-//! connection are pipelined. The TCP window provides backpressure. Incoming messages count against the memory
-//! budget that all streams share.
+//! Messages are sent in batches, and each batch must be acknowledged before the next is sent. The TCP window provides
+//! backpressure. Incoming messages count against the memory budget that all streams share.
 
 use std::future::poll_fn;
 use std::task::{Poll, Waker};
@@ -40,11 +39,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum transfer rate, in bytes per second. Slower transfers are aborted. At this rate, 20 MiB take 80 s.
 const MIN_TRANSFER_RATE: u32 = 256 * 1024;
 
-/// Number of bytes that may be sent on the bulk connection before the sender waits for acknowledgements.
-///
-/// A single large message already exceeds this limit, so the value matters only for small messages. The only
-/// small messages on the bulk connection are broadcasts to a member that gossip does not reach.
-const MAX_UNACKED_BYTES: usize = 64 << 10;
+/// The size and the number of messages at which a batch ends. A pause takes effect only after the batch. The
+/// acknowledgements must fit into the socket's buffer, because they are read only after it too.
+const MAX_BATCH_BYTES: usize = 1 << 20;
+const MAX_BATCH_LEN: usize = 256;
 
 /// A message that has been taken from the link's queue.
 struct BulkMessage {
@@ -73,7 +71,7 @@ pub(super) async fn send(stream: &mut FramedStream<'_>, link: &Link) -> Result<(
         let Some(first) = first else { return Ok(()) };
         link.begin_bulk_batch(first.kind);
 
-        // Write the messages that are already queued, up to `MAX_UNACKED_BYTES`.
+        // Write the messages that are already queued.
         let mut batch_len = 0;
         let mut batch_bytes = 0;
         let mut next = Some(first);
@@ -81,7 +79,7 @@ pub(super) async fn send(stream: &mut FramedStream<'_>, link: &Link) -> Result<(
             batch_bytes += write_message(stream, link, &message).await?;
             batch_len += 1;
 
-            let has_room = batch_bytes < MAX_UNACKED_BYTES;
+            let has_room = batch_bytes < MAX_BATCH_BYTES && batch_len < MAX_BATCH_LEN;
             next = if has_room { take_message(link, &mut types, Waker::noop()) } else { None };
         }
 

@@ -4,7 +4,7 @@
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::{Poll, Waker};
+use std::task::{Context, Poll, Waker};
 use std::time::Instant;
 
 use memberlist_protocol::link::{Carrier, Lane};
@@ -13,6 +13,7 @@ use memberlist_protocol::wire::link::{FlowControl, TypeFrame};
 use memberlist_protocol::wire::message::{MAX_KIND, Receipt};
 use tokio::time::timeout_at;
 
+use super::answers::Answers;
 use super::connection::{IDLE_TIMEOUT, KEEPALIVE_INTERVAL};
 use super::inbound::{Inbound, InboundKey};
 use super::response_box::{pack_request_id, unpack_request_id};
@@ -88,6 +89,7 @@ struct Loopback<'a> {
     /// The message types whose schemas the sending side has passed to the receiving side.
     sent_types: RefCell<SentTypes>,
     received_types: ReceivedTypes,
+    answers: RefCell<Answers>,
 }
 
 /// A message that has been taken from the link's queue.
@@ -116,6 +118,7 @@ impl<'a> Loopback<'a> {
             inbound,
             sent_types: RefCell::default(),
             received_types: ReceivedTypes::default(),
+            answers: RefCell::default(),
         })
     }
 
@@ -129,6 +132,10 @@ impl<'a> Loopback<'a> {
         // Discard the reports of type mismatches, because this node has already logged both types.
         self.received_types.send_mismatches(|_| ());
         self.apply_flow_control(waker);
+        if let Some(answers) = self.answers.borrow_mut().take_frames(&mut Context::from_waker(waker)) {
+            // Cannot fail, because these answers belong to the link's own questions.
+            let _ = self.link.apply_answers(&self.node.core, &answers);
+        }
 
         if !messages.is_empty() || self.link.is_ended() { Poll::Ready(()) } else { Poll::Pending }
     }
@@ -136,7 +143,7 @@ impl<'a> Loopback<'a> {
     #[inline]
     fn take_messages(&self, waker: &Waker) -> Vec<TakenMessage> {
         let mut messages = Vec::new();
-        self.link.write_queued(self.carrier, waker, |lane, number, message| {
+        let after_write = self.link.write_queued(self.carrier, waker, |lane, number, message| {
             self.sent_types.borrow_mut().describe_if_needed(message, |type_frame| {
                 if let TypeFrame::Sent(name, schema) = type_frame {
                     // Cannot fail, because a sender never describes more types than a receiver accepts.
@@ -148,6 +155,12 @@ impl<'a> Loopback<'a> {
             messages.push(TakenMessage { lane, number, kind: message.kind, bytes, trace: message.trace() });
             messages.len() < MAX_MESSAGES_PER_TURN
         });
+
+        if after_write.has_questions && self.carrier == Carrier::Main {
+            for handler in self.link.take_questions() {
+                self.answers.borrow_mut().answer(&self.node.local_messaging, handler);
+            }
+        }
         messages
     }
 

@@ -37,6 +37,7 @@ use crate::public_types::{Cause, LinkEvent};
 use crate::runtime::{Core, Timer, Wakeup, Wakeups, now};
 use crate::supervisor::Child;
 
+mod answers;
 mod buffers;
 mod connection;
 mod delayed_ack;
@@ -196,6 +197,8 @@ impl PeerLink {
             self.close(cause);
             return;
         }
+
+        self.link.follow_phase(&self.node.core);
 
         let now = now();
         for carrier in Carrier::ALL {

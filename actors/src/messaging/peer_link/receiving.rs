@@ -9,11 +9,12 @@ use std::task::Context;
 use memberlist_protocol::internal::lock;
 use memberlist_protocol::link::{Carrier, Received};
 use memberlist_protocol::wire::handler_name::HandlerName;
-use memberlist_protocol::wire::link::{DeliveryMode, Frame, MessageFrame, TraceFrame, TypeFrame};
+use memberlist_protocol::wire::link::{ActorFrame, DeliveryMode, Frame, MessageFrame, TraceFrame, TypeFrame};
 use memberlist_protocol::wire::message::Receipt;
 use memberlist_protocol::wire::{WireError, link as frames};
 use tokio::time::Instant;
 
+use super::answers::Answers;
 use super::delayed_ack::DelayedAck;
 use super::inbound::{Inbound, InboundConnection, InboundState};
 use super::series::{DeliveredSeries, Series};
@@ -25,6 +26,9 @@ use crate::messaging::peer_link::buffers::{BufferedFrames, WriteBuffer};
 use crate::messaging::peer_link::connection::{FRAMES_PER_TURN, KEEPALIVE_INTERVAL, LinkEnd, MAX_SILENCES};
 use crate::messaging::peer_link::{LinkCapacity, LinkContext};
 use crate::runtime::{Core, now};
+
+/// The number of unsent answers at which no further frames are read, in case the peer asks without reading.
+const MAX_UNSENT_ANSWERS: usize = 1024;
 
 /// The progress of a message for which no handler was found. The application may have registered a handler
 /// that is not in the table yet, and only the node's thread can add it.
@@ -47,6 +51,9 @@ pub(super) struct ReceivingEnd {
     /// The thread that handles most of the messages.
     affinity: ThreadAffinity,
     missing_handler: MissingHandler,
+    answers: Answers,
+    /// The name in a question that only the node's thread can answer.
+    open_question: Option<Box<str>>,
     /// Whether the peer must be sent an acknowledgement before another message is handled.
     is_blocked_on_ack: bool,
     /// See [`LinkEnd::outruns_handler`].
@@ -79,6 +86,18 @@ impl LinkEnd for ReceivingEnd {
             TypeFrame::Sent(name, schema) => Ok(self.connection.types.describe(name, schema)?),
             _ => Err(WireError::Kind.into()),
         }
+    }
+
+    fn on_actor_frame(&mut self, frame: ActorFrame<'_>) -> Result<(), StreamError> {
+        let ActorFrame::Which(name) = frame else { return Err(WireError::Kind.into()) };
+        if !self.answers.try_answer(&self.core, &self.handlers, HandlerName::read(name)) {
+            self.open_question = Some(name.into());
+        }
+        if self.answers.unsent_count() >= MAX_UNSENT_ANSWERS {
+            self.is_blocked_on_ack = true;
+            self.is_ack_urgent = true;
+        }
+        Ok(())
     }
 
     fn on_trace(&mut self, frame: Result<TraceFrame, WireError>) -> Result<(), StreamError> {
@@ -150,6 +169,9 @@ impl LinkEnd for ReceivingEnd {
         // Report the message types that differ from those of the handlers.
         self.connection.types.send_mismatches(|frame| frame.write(out.frames()));
 
+        for frame in self.answers.take_frames(cx).unwrap_or_default() {
+            frame.write(out.frames());
+        }
         if let Some(token) = self.pending_pong.take() {
             self.write_pong(token, out);
         }
@@ -193,7 +215,7 @@ impl LinkEnd for ReceivingEnd {
     }
 
     fn needs_node(&self) -> bool {
-        matches!(self.missing_handler, MissingHandler::Unchecked(_))
+        matches!(self.missing_handler, MissingHandler::Unchecked(_)) || self.open_question.is_some()
     }
 
     fn with_affinity<R>(&mut self, access: impl FnOnce(&mut ThreadAffinity) -> R) -> R {
@@ -229,6 +251,8 @@ impl ReceivingEnd {
             connection,
             affinity: ThreadAffinity::default(),
             missing_handler: MissingHandler::None,
+            answers: Answers::default(),
+            open_question: None,
             is_blocked_on_ack,
             outruns_handler: false,
             pending_pong: None,
@@ -238,8 +262,11 @@ impl ReceivingEnd {
         }
     }
 
-    /// Applies the pending registrations after a message has found no handler.
+    /// Applies the pending registrations after a message or a question has found no handler.
     pub(super) fn register_pending(&mut self, local_messaging: &MessagingLocal) {
+        if let Some(name) = self.open_question.take() {
+            return self.answers.answer(local_messaging, HandlerName::read(&name));
+        }
         if let MissingHandler::Unchecked(handler_number) = self.missing_handler {
             local_messaging.register_pending(handler_number);
         }

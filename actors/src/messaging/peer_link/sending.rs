@@ -15,7 +15,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use memberlist_protocol::link::{Carrier, Lane};
-use memberlist_protocol::wire::link::{FlowControl, Frame, TraceFrame, TypeFrame, begin};
+use memberlist_protocol::wire::link::{ActorFrame, FlowControl, Frame, TraceFrame, TypeFrame, begin};
 use memberlist_protocol::wire::message::MAX_KIND;
 use memberlist_protocol::wire::state::Refusal;
 use memberlist_protocol::wire::{WireError, link as frames};
@@ -28,7 +28,7 @@ use crate::messaging::peer_link::buffers::WriteBuffer;
 use crate::messaging::peer_link::connection::{KEEPALIVE_INTERVAL, LinkEnd, MAX_SILENCES};
 use crate::messaging::peer_link::{LinkCapacity, LinkContext, connection};
 use crate::messaging::send_queues::peer_clock::PeerClock;
-use crate::messaging::send_queues::peer_queue::Link;
+use crate::messaging::send_queues::peer_queue::{AfterWrite, Link};
 use crate::messaging::send_queues::types::SentTypes;
 use crate::runtime::{Core, now};
 
@@ -62,6 +62,8 @@ pub(super) struct SendingEnd {
     purge_due: Instant,
     /// The message types whose schemas have been sent to the peer on this connection.
     types: SentTypes,
+    /// The answers in the current batch of incoming frames, which are applied together.
+    answers: Vec<ActorFrame<'static>>,
     /// A copy of the link's estimate of the peer's clock, which avoids locking the link for each write.
     clock: PeerClock,
     /// The time at which the current batch of incoming frames began. Its frames share this reading of the clock.
@@ -103,6 +105,7 @@ impl SendingEnd {
             idle_since: None,
             purge_due: now() + KEEPALIVE_INTERVAL,
             types: SentTypes::new(&node.core, &link.peer),
+            answers: Vec::new(),
             clock: link.clock(),
             batch_read_at: None,
             stall_watch: StallWatch::new(handshake_duration, timeout_factor),
@@ -140,6 +143,10 @@ impl LinkEnd for SendingEnd {
 
     /// Fails if the peer keeps sending frames but does not acknowledge any messages.
     fn after_frames(&mut self) -> Result<(), StreamError> {
+        if !self.answers.is_empty() {
+            self.link.apply_answers(&self.core, &std::mem::take(&mut self.answers))?;
+        }
+
         // Without a reading, `on_frame` has had no frame since the last call.
         let Some(now) = self.batch_read_at.take() else { return Ok(()) };
         let ack_timeout = self.core.config.link_window.max(KEEPALIVE_INTERVAL * MAX_SILENCES);
@@ -173,6 +180,15 @@ impl LinkEnd for SendingEnd {
         Ok(())
     }
 
+    fn on_actor_frame(&mut self, frame: ActorFrame<'_>) -> Result<(), StreamError> {
+        self.answers.push(match frame {
+            ActorFrame::Answer(answer) => ActorFrame::Answer(answer),
+            ActorFrame::Changed => ActorFrame::Changed,
+            ActorFrame::Which(_) => return Err(WireError::Kind.into()),
+        });
+        Ok(())
+    }
+
     fn accepts_long_frame(&self, frame: &Frame<'_>, len: usize) -> Result<bool, StreamError> {
         match frame {
             Frame::Ack { .. } if len <= MAX_WELCOME => Ok(true),
@@ -200,7 +216,12 @@ impl LinkEnd for SendingEnd {
             self.write_ping(out);
         }
 
-        let is_idle = self.write_messages(out, cx);
+        let AfterWrite { is_idle, has_questions } = self.write_messages(out, cx);
+        if has_questions {
+            for handler in self.link.take_questions() {
+                ActorFrame::Which(handler.write(&mut [0; MAX_KIND])).write(out.frames());
+            }
+        }
         if !is_idle {
             self.stall_watch.start();
         }
@@ -323,9 +344,9 @@ impl SendingEnd {
         self.round_trip = Some(round_trip);
     }
 
-    /// Writes queued messages until `out` is full. Returns whether the connection is idle.
+    /// Writes queued messages until `out` is full.
     #[inline(always)]
-    fn write_messages(&mut self, out: &mut WriteBuffer, cx: &Context<'_>) -> bool {
+    fn write_messages(&mut self, out: &mut WriteBuffer, cx: &Context<'_>) -> AfterWrite {
         let clock = &self.clock;
         let types = &mut self.types;
         let mut name_buffer = [0; MAX_KIND];

@@ -1,12 +1,64 @@
-//! The memory limit for the queues of all links together, which prevents slow peers from exhausting the
+//! The memory limits for the queues of all links together, which prevent slow peers from exhausting the
 //! node's memory.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use tokio::sync::Notify;
 
 use super::shares::{Usage, WhenFull};
+
+/// The memory that a queued message needs beside its payload. It counts where no limit of messages applies.
+pub(crate) const ENTRY_BYTES: usize = 160;
+
+/// The budgets of a node. They are separate, so that no kind of sender can use up the memory of another.
+#[derive(Debug)]
+pub(crate) struct Budgets {
+    pub(crate) queues: QueueBudget,
+    overflow: QueueBudget,
+    /// Only counts, because its messages have no limit.
+    unlimited_overflow: QueueBudget,
+    large_broadcasts: QueueBudget,
+}
+
+impl Budgets {
+    pub(super) fn new(total_queue_bytes: usize) -> Self {
+        let limited = || QueueBudget::new(total_queue_bytes);
+        let unlimited_overflow = QueueBudget::new(usize::MAX);
+        Self { queues: limited(), overflow: limited(), unlimited_overflow, large_broadcasts: limited() }
+    }
+
+    pub(super) fn overflow(&self, when_full: WhenFull) -> &QueueBudget {
+        if when_full == WhenFull::AlwaysOverflow { &self.unlimited_overflow } else { &self.overflow }
+    }
+
+    pub(crate) fn overflow_bytes(&self) -> usize {
+        self.overflow.used() + self.unlimited_overflow.used()
+    }
+
+    /// Reserves the memory of a large broadcast, unless the limit is reached.
+    pub(crate) fn reserve_broadcast(self: &Arc<Self>, bytes: usize) -> Option<BroadcastBytes> {
+        let budget = &self.large_broadcasts;
+        let used = budget.used();
+        let usage = Usage { total: used, of_kind: used, of_handler: used };
+        budget
+            .try_reserve(bytes, usage, WhenFull::Fail)
+            .then(|| BroadcastBytes { budgets: self.clone(), bytes })
+    }
+}
+
+/// The reservation of a large broadcast, which lasts until it is dropped.
+pub(crate) struct BroadcastBytes {
+    budgets: Arc<Budgets>,
+    bytes: usize,
+}
+
+impl Drop for BroadcastBytes {
+    fn drop(&mut self) {
+        self.budgets.large_broadcasts.release(self.bytes);
+    }
+}
 
 /// Tracks the total number of bytes queued in all of a node's links, and enforces a limit on that total.
 #[derive(Debug)]

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use memberlist_protocol::internal::{ignore_poison, lock};
 
+use super::budget::{BroadcastBytes, ENTRY_BYTES};
 use crate::messaging::message_bytes::MessageBytes;
 use crate::messaging::outcome::OutcomeSender;
 use crate::public_types::{AskError, Cause, NotSent};
@@ -53,6 +54,11 @@ impl DeliveryReport {
         if matches!(self, Self::Part(_)) { 0 } else { len }
     }
 
+    /// Like [`queue_bytes`](Self::queue_bytes), for the overflow.
+    pub(super) fn overflow_bytes(&self, len: usize) -> usize {
+        self.queue_bytes(len + ENTRY_BYTES)
+    }
+
     /// Returns whether this is a request that has not been written yet, and therefore still has its response channel.
     pub(crate) fn is_unsent_request(&self) -> bool {
         matches!(self, Self::Ask(Some(_)))
@@ -97,21 +103,22 @@ fn precedence(outcome: Result<(), NotSent>) -> u8 {
 pub(crate) struct BroadcastFanout {
     /// The delivery outcome with the highest [`precedence`] so far.
     combined_outcome: Mutex<Option<Result<(), NotSent>>>,
-    /// Length of the broadcast's payload in bytes. The deliveries to all members share one copy of the
-    /// payload.
-    pub(crate) len: usize,
+    _reserved: Option<BroadcastBytes>,
     is_cancelled: AtomicBool,
     /// `None` once the result has been reported.
     responder: Mutex<Option<ResponseSender<Result<(), NotSent>>>>,
 }
 
 impl BroadcastFanout {
-    /// Creates the tracker for a broadcast of `len` bytes that is sent to each member separately. The
-    /// combined result is sent to `responder`.
-    pub(crate) fn new(len: usize, responder: ResponseSender<Result<(), NotSent>>) -> Arc<Self> {
+    /// Creates the tracker for a broadcast that is sent to each member separately. The combined result is sent to
+    /// `responder`.
+    pub(crate) fn new(
+        reserved: Option<BroadcastBytes>,
+        responder: ResponseSender<Result<(), NotSent>>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             combined_outcome: Mutex::default(),
-            len,
+            _reserved: reserved,
             is_cancelled: AtomicBool::new(false),
             responder: Mutex::new(Some(responder)),
         })

@@ -12,7 +12,7 @@ use memberlist_protocol::internal::{SortedMap, lock};
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::membership::table::Change;
 
-use super::budget::QueueBudget;
+use super::budget::Budgets;
 use super::peer_queue::Link;
 use crate::messaging::send_queues::ToLink;
 use crate::messaging::type_mismatches::TypeMismatches;
@@ -27,8 +27,7 @@ pub(crate) struct Links {
     registry: Mutex<Registry>,
     /// Whether the node is leaving. Changes only while `registry` is locked.
     is_leaving: AtomicBool,
-    /// The memory budget that all links share.
-    pub(crate) budget: Arc<QueueBudget>,
+    pub(crate) budgets: Arc<Budgets>,
     /// The message types of which a peer has an incompatible version.
     pub(crate) mismatches: Arc<TypeMismatches>,
 }
@@ -63,11 +62,10 @@ fn recent_index(peer: &NodeId) -> usize {
 impl Links {
     /// Creates an empty registry whose links may queue `max_bytes` in total.
     pub(crate) fn new(max_bytes: usize) -> Self {
-        let budget = Arc::new(QueueBudget::new(max_bytes));
         Self {
             registry: Mutex::default(),
             is_leaving: AtomicBool::new(false),
-            budget,
+            budgets: Arc::new(Budgets::new(max_bytes)),
             mismatches: Arc::default(),
         }
     }
@@ -108,8 +106,7 @@ impl Links {
         if core.live_member(peer).is_none() && !is_this_node() {
             return Err(SendError::Gone);
         }
-        let link =
-            Arc::new(Link::new(peer.clone(), core.next_id(), self.budget.clone(), self.mismatches.clone()));
+        let link = Arc::new(Link::new(core, peer.clone(), self.budgets.clone(), self.mismatches.clone()));
         registry.links.insert(peer.clone(), link.clone());
         Ok((link, true))
     }

@@ -13,8 +13,6 @@ use crate::metrics::DropReason;
 use crate::public_types::{Cause, NotSent, SendError};
 use crate::runtime::{Core, LogLine, Subject, log, logs};
 
-pub(super) const HANDLER_STUCK: &str = "the handler has finished nothing for link_window";
-
 /// Logs an undelivered message of `len` bytes.
 pub(super) fn log_lost(core: &Core, link: &Link, lost: &LostMessage, len: usize, report: &DeliveryReport) {
     match (lost.kind, report) {
@@ -64,7 +62,7 @@ fn describe_loss<'a>(link: &Link, lost: &'a LostMessage) -> &'a dyn Display {
     let NotSent::Never(cause) = lost.reason else { return &lost.reason };
     let handler = lost.kind.handler();
     match cause {
-        Cause::Busy if link.is_stuck(handler) => &HANDLER_STUCK,
+        Cause::Busy if link.is_stuck(handler) => &"the handler has finished nothing for link_window",
         Cause::Busy => &"the peer is leaving, or its handler's queue is full",
         Cause::NoHandler if handler.number > 0 => &"the actor's address or registration has ended",
         Cause::Expired => &"the handler or the network is too slow for the request's timeout",
@@ -154,4 +152,11 @@ pub(crate) fn log_lost_via_recipient(core: &Core, peer: &NodeId, kind: &'static 
     let line = LogLine::RecipientLost.of(subject);
     let reason = logs::text(reason);
     log!(core, line, warn, kind, peer = %logs::node(peer), "message to a remote Recipient was lost: {reason}");
+}
+
+/// Logs that more than a whole queue of messages waits in the overflow.
+pub(super) fn log_backlog(core: &Core, peer: &NodeId, kind: &'static str, bytes: usize) {
+    let line = LogLine::Backlog.of(Subject::Messages(kind, peer.shared_name().clone()));
+    let warning = "messages pile up in memory, because they are sent faster than their actor handles them; use send_wait";
+    log!(core, line, warn, kind, peer = %logs::node(peer), bytes, "{warning}");
 }

@@ -66,6 +66,35 @@ impl MessageKind {
     }
 }
 
+/// The earlier messages that a message must not pass.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Order {
+    /// Those for the same actor. The message also waits until a starting replica serves its type.
+    Actor,
+    /// Like `Actor`, but the message fails instead of waiting for a starting replica.
+    ServedActor,
+    /// Those for the same handler.
+    Handler,
+    /// Like `Handler`, but only within its connection if the message is large, so that it delays no other caller.
+    Connection,
+}
+
+impl Order {
+    pub(super) fn spans_handlers(self) -> bool {
+        matches!(self, Self::Actor | Self::ServedActor)
+    }
+}
+
+/// The limits against which a queued message counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Place {
+    Queue,
+    /// The message did not fit into the queue. It is held, and belongs to no handler's share.
+    Overflow,
+    /// The message has moved up into its handler's share, but its bytes remain in the budget of the overflow.
+    MovedUp,
+}
+
 /// An outgoing message that is queued in a link, together with the destination for its delivery outcome.
 pub(crate) struct OutboundMessage {
     pub(crate) kind: MessageKind,
@@ -75,15 +104,30 @@ pub(crate) struct OutboundMessage {
     pub(crate) report: DeliveryReport,
     /// The message's trace context. It is boxed so that queue entries stay small when tracing is off.
     pub(crate) trace: Option<Box<TraceContext>>,
-    /// The message's place among all messages of its link, which the link assigns.
-    pub(crate) position: u64,
     pub(crate) when_full: WhenFull,
+    pub(crate) order: Order,
+    /// The message's place among all messages of its link, which the link assigns.
+    pub(super) position: u64,
+    pub(super) place: Place,
+    /// Whether the message has been released to the bulk lane, and its actor's small messages must wait for it.
+    pub(super) blocks_main: bool,
 }
 
 impl OutboundMessage {
     #[inline]
     pub(crate) fn new(kind: MessageKind, bytes: MessageBytes, report: DeliveryReport) -> Self {
-        Self { kind, find_type: None, bytes, report, trace: None, position: 0, when_full: WhenFull::Fail }
+        Self {
+            kind,
+            find_type: None,
+            bytes,
+            report,
+            trace: None,
+            when_full: WhenFull::Fail,
+            order: Order::Connection,
+            position: 0,
+            place: Place::Queue,
+            blocks_main: false,
+        }
     }
 
     pub(crate) fn trace(&self) -> Option<TraceContext> {
@@ -93,9 +137,18 @@ impl OutboundMessage {
     /// Drops the payload, and keeps what is needed to report the outcome.
     #[inline(always)]
     pub(super) fn end(self, lane: Lane, outcome: Result<(), NotSent>) -> EndedMessage {
-        let Self { kind, find_type, bytes, report, when_full, position, .. } = self;
+        let Self { kind, find_type, bytes, report, when_full, place, blocks_main, .. } = self;
         let outcome = outcome.map_err(|reason| Box::new(LostMessage { reason, kind, find_type }));
-        EndedMessage { lane, handler: kind.handler(), position, len: bytes.len(), when_full, report, outcome }
+        EndedMessage {
+            lane,
+            handler: kind.handler(),
+            len: bytes.len(),
+            when_full,
+            place,
+            blocks_main,
+            report,
+            outcome,
+        }
     }
 
     /// Ends a message that has not been sent, and never will be.
@@ -108,10 +161,11 @@ impl OutboundMessage {
 pub(super) struct EndedMessage {
     pub(super) lane: Lane,
     pub(super) handler: HandlerName<'static>,
-    pub(super) position: u64,
     /// The size of the payload, in bytes.
     pub(super) len: usize,
     pub(super) when_full: WhenFull,
+    pub(super) place: Place,
+    pub(super) blocks_main: bool,
     pub(super) report: DeliveryReport,
     pub(super) outcome: Result<(), Box<LostMessage>>,
 }

@@ -24,7 +24,7 @@ pub(crate) mod waiters;
 
 pub(crate) use self::actor_messages::ToLink;
 pub(crate) use self::links::Links;
-pub(crate) use self::message::{MessageKind, OutboundMessage};
+pub(crate) use self::message::{MessageKind, Order, OutboundMessage};
 pub(crate) use self::peer_queue::Link;
 pub use self::peer_queue::LinkStatus;
 pub(crate) use self::shares::WhenFull;

@@ -30,6 +30,10 @@ pub(crate) enum WhenFull {
     Fail,
     /// Such a sender keeps the queue full for as long as it has messages, so it gets only half of the limit.
     Wait,
+    /// The message waits in the overflow behind the queue, if the budget of the overflow has room.
+    Overflow,
+    /// The message overflows without a limit, as with actix's `do_send`.
+    AlwaysOverflow,
 }
 
 /// The use of one limit, in messages or in bytes.
@@ -61,7 +65,7 @@ impl WhenFull {
     pub(super) fn common_part(self, limit: usize) -> usize {
         match self {
             Self::Fail => limit,
-            Self::Wait => limit / 2,
+            Self::Wait | Self::Overflow | Self::AlwaysOverflow => limit / 2,
         }
     }
 
@@ -117,6 +121,20 @@ impl Shares {
         self.by_handler.selected.from_waiting_senders > 0
     }
 
+    /// Returns the number of messages for `handler`.
+    #[inline]
+    pub(super) fn count(&mut self, handler: HandlerName<'static>) -> usize {
+        self.select(handler);
+        self.by_handler.selected.count
+    }
+
+    /// Returns each handler that may have messages, with their number.
+    pub(super) fn counts(&self) -> impl Iterator<Item = (HandlerName<'static>, usize)> {
+        let Tallies { selected_key, selected, others } = &self.by_handler;
+        let tallies = others.iter().chain([(selected_key, selected)]);
+        tallies.map(|(&(number, kind), tally)| (HandlerName { kind, number }, tally.count))
+    }
+
     /// Returns the usage that applies to a new message for `handler`, in a queue with the given totals.
     pub(super) fn usage(
         &mut self,
@@ -168,7 +186,7 @@ impl Tally {
     fn add(&mut self, bytes: usize, when_full: WhenFull) {
         self.count += 1;
         self.bytes += bytes;
-        if when_full == WhenFull::Wait {
+        if when_full != WhenFull::Fail {
             self.from_waiting_senders += 1;
         }
     }
@@ -177,7 +195,7 @@ impl Tally {
     fn subtract(&mut self, bytes: usize, when_full: WhenFull) {
         self.count -= 1;
         self.bytes -= bytes;
-        if when_full == WhenFull::Wait {
+        if when_full != WhenFull::Fail {
             self.from_waiting_senders -= 1;
         }
     }

@@ -128,6 +128,7 @@ log_lines! {
     Undecodable WARN "messages that could not be decoded"
     BroadcastRefused WARN "broadcasts refused by members"
     LargeBroadcastRefused WARN "large broadcasts over their limit"
+    Backlog WARN "backlogs of messages"
     RecipientLost WARN "lost messages to remote Recipients"
     MessageLost WARN "undelivered messages"
     NotQueued WARN "messages refused by a send queue"

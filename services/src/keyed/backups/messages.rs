@@ -147,7 +147,7 @@ enum LastChange {
 /// The message that carries a [`Backup`], with the time of each state's last change.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Vec<Verdict>")]
-#[peer_message(kind = "services.backup/2")]
+#[peer_message(library, kind = "services.backup/2")]
 pub(crate) struct DatedBackup {
     backup: Backup,
     is_deposit: bool,
@@ -158,7 +158,7 @@ pub(crate) struct DatedBackup {
 /// The message that carries a [`Claim`]. Its response has the time of each state's last change.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "DatedClaimed")]
-#[peer_message(kind = "services.claim-slots/2")]
+#[peer_message(library, kind = "services.claim-slots/2")]
 pub(crate) struct DatedClaim(pub(super) Claim);
 
 #[derive(Serialize, Deserialize)]

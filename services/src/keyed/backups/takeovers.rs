@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use actix_memberlist::{AskError, Cluster};
+use actix_memberlist::{AskError, Cause, Cluster, NotSent};
 
 use super::client::StoreClient;
 use super::messages::{Claim, Claimed};
@@ -99,7 +99,13 @@ impl Takeovers {
                 self.record_reports(&mut shared_store.lock(), &id, claimed, now);
             }
             Err(error) => {
-                if matches!(error, AskError::Timeout | AskError::Reply(_)) && !self.recoveries.is_empty() {
+                let is_unanswered = matches!(
+                    error,
+                    AskError::Timeout
+                        | AskError::NotSent(NotSent::Never(Cause::Expired))
+                        | AskError::Reply(_)
+                );
+                if is_unanswered && !self.recoveries.is_empty() {
                     let cause = format_args!("{} does not respond: {error}", id.node());
                     reporter.warn("keyed actors are waiting for their states", &cause);
                 }

@@ -16,7 +16,7 @@ use crate::placement::hashing::{HostId, Slot};
 /// The slots that an [`EarlyRelease`] asks for. As a message of its own, it names no slots and serves as a ping.
 #[derive(Clone, Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Releases")]
-#[peer_message(kind = "services.release/1")]
+#[peer_message(library, kind = "services.release/1")]
 pub(crate) struct Release {
     pub(crate) from: HostId,
     /// The lease store version that assigned the slots to the sender, or 0 in best-effort placement.
@@ -86,7 +86,7 @@ impl From<TypedReleases> for Releases {
 /// request to each host that may have owned them before.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "EarlyReleases")]
-#[peer_message(kind = "services.release/3")]
+#[peer_message(library, kind = "services.release/3")]
 pub(crate) struct EarlyRelease {
     pub(crate) release: Release,
     /// Whether the sender recovers kept states from the stores, so that the response need not contain them.
@@ -123,7 +123,7 @@ impl EarlyReleases {
 /// new owner sends this message before it acknowledges the handoff.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
-#[peer_message(kind = "services.states-refused/1")]
+#[peer_message(library, kind = "services.states-refused/1")]
 pub(crate) struct StatesRefused {
     pub(crate) from: HostId,
     pub(crate) count: u32,
@@ -161,7 +161,7 @@ pub(crate) struct HandoffState {
 /// the receiver also reads the lease store.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
-#[peer_message(kind = "services.news/1")]
+#[peer_message(library, kind = "services.news/1")]
 pub(crate) struct HostUpdate {
     pub(crate) from: HostId,
     /// The latest lease store version that the sender has read, or 0 in best-effort placement.

@@ -35,6 +35,7 @@ impl<M: PeerMessage> Message for Deliver<M> {
 
 impl<M: PeerMessage> PeerMessage for Deliver<M> {
     const KIND: &'static str = M::KIND;
+    const IS_LIBRARY: bool = true;
     const LANE: Lane = M::LANE;
     const IS_ENVELOPE: bool = true;
     const DERIVED_IN: Option<&'static str> = M::DERIVED_IN;
@@ -43,7 +44,7 @@ impl<M: PeerMessage> PeerMessage for Deliver<M> {
 /// A request that the key's host handles itself. The result is whether the key had a state.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "bool")]
-#[peer_message(kind = "services.delete-state/1")]
+#[peer_message(library, kind = "services.delete-state/1")]
 pub(crate) struct DeleteState;
 
 /// The response to [`Deliver`].
@@ -60,7 +61,7 @@ pub(crate) struct Reply<M: PeerMessage> {
 /// The outcome of a request, sent separately if the [`Reply`] did not include it.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
-#[peer_message(kind = "services.answer/1")]
+#[peer_message(library, kind = "services.answer/1")]
 pub(crate) struct Answer {
     pub(crate) ticket: u64,
     pub(crate) outcome: Outcome,

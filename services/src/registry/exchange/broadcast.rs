@@ -22,7 +22,7 @@ const BROADCAST_INTERVAL: Duration = Duration::from_millis(100);
 /// A broadcast of changes to the sender's registry entries. The first change has version `first`.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
-#[peer_message(kind = "services.changes/1")]
+#[peer_message(library, kind = "services.changes/1")]
 pub(crate) struct Changes {
     pub(super) first: u64,
     pub(super) changes: Vec<Change>,

@@ -30,7 +30,7 @@ const NO_HANDLER: AskError = AskError::NotSent(NotSent::Never(Cause::NoHandler))
 /// version, and that it considers the sender's entries live.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "bool")]
-#[peer_message(kind = "services.knows/1")]
+#[peer_message(library, kind = "services.knows/1")]
 #[serde(rename = "Knows")]
 pub(super) struct HasChanges(u64);
 

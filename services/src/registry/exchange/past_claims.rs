@@ -24,7 +24,7 @@ const CLAIM_OVERHEAD: usize = 32;
 /// A request for a page of ended claims.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "PastClaims")]
-#[peer_message(kind = "services.past_claims/1")]
+#[peer_message(library, kind = "services.past_claims/1")]
 pub(super) struct PullClaims {
     /// The pagination cursor. The page starts after this key, in the order of names and KINDs.
     after: Option<ClaimKey>,

@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// The response is `false` if the receiver cannot reach the sender.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "bool")]
-#[peer_message(kind = "services.path/1", lane = Urgent)]
+#[peer_message(library, kind = "services.path/1", lane = Urgent)]
 pub(super) struct PathTest {
     asks_back: bool,
 }

@@ -18,6 +18,7 @@ pub enum Check {
     /// The result of each call agrees with what the actor has handled.
     Outcome,
     OrderWithinType,
+    /// The messages of a task keep their order, whatever their types, their sizes and the calls that send them.
     OrderAcrossTypes,
     /// Each call ends by its deadline, and no handler starts later.
     Deadline,
@@ -51,7 +52,7 @@ pub fn audit(ledger: &mut Ledger, plan: &Plan, recovery: Result<(), String>) -> 
         Err(why) => findings.fail(Check::Recovery, || why),
     }
     delivery::check(ledger, &mut findings);
-    order::check(ledger, &plan.config(), &mut findings);
+    order::check(ledger, &mut findings);
     timing::check(ledger, plan, &mut findings);
     leaves::check(ledger, plan, &mut findings);
     findings

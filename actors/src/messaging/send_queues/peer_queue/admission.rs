@@ -6,6 +6,9 @@
 //!
 //! Each limit begins with a *common part*, which any message may use. Its size depends on the sender's [`WhenFull`]: it
 //! is the whole limit for a sender that fails if the queue is full, and half of the limit for a sender that waits.
+//!
+//! A message that does not fit, and whose caller cannot wait, goes into the *overflow*. It keeps its position, but uses
+//! no share until its lane has room for it.
 
 use actix_rt::Arbiter;
 use memberlist_protocol::link::Lane;
@@ -13,8 +16,10 @@ use memberlist_protocol::wire::handler_name::HandlerName;
 
 use super::handshake::select_lane;
 use super::{Link, LinkState};
+use crate::messaging::send_queues::budget::ENTRY_BYTES;
 use crate::messaging::send_queues::delivery::DeliveryReport;
-use crate::messaging::send_queues::message::{MessageKind, OutboundMessage};
+use crate::messaging::send_queues::losses;
+use crate::messaging::send_queues::message::{OutboundMessage, Place};
 use crate::messaging::send_queues::shares::{Usage, WhenFull};
 use crate::public_types::{Cause, SendError};
 use crate::runtime::{Core, thread};
@@ -26,36 +31,44 @@ impl Link {
         &self,
         core: &Core,
         lane: Lane,
-        outbound: OutboundMessage,
+        mut outbound: OutboundMessage,
     ) -> Result<(), (SendError, DeliveryReport)> {
         let len = outbound.bytes.len();
         let mut state = self.lock();
-        let lane = match self.admit(core, &mut state, lane, &outbound) {
+        let lane = match self.admit(core, &mut state, lane, &mut outbound) {
             Ok(lane) => lane,
             Err(error) => return Err((error, outbound.report)),
         };
 
-        if outbound.report.is_unsent_request() {
-            state.unsent_requests += 1;
-        }
+        let overflowing = (outbound.place == Place::Overflow).then(|| outbound.kind.handler());
         state.enqueue(lane, outbound);
+        if !state.lines.is_empty() {
+            self.advance(&mut state);
+        }
 
         // Record the calling thread, because the thread that queues most of the messages may take over the connection.
         state.affinity.note(Some(thread::id()), len, Arbiter::try_current);
 
         self.wake_connection(state, lane.carrier());
         core.counters.lanes[lane as usize].queued(len);
+        if let Some(handler) = overflowing {
+            self.warn_of_backlog(core, handler);
+        }
         Ok(())
     }
 
-    /// Returns whether a sender that waits for capacity depends on the progress of `handler`. It does if the handler is
-    /// paused, or has pending requests while no more requests may be pending.
-    pub(crate) fn is_at_limit(&self, core: &Core, handler: HandlerName<'static>) -> bool {
-        let state = self.lock();
-        if state.is_paused(handler) {
-            return true;
+    /// Returns the size of the messages for `handler` in the overflow, if there are any.
+    pub(crate) fn overflow_bytes(&self, handler: HandlerName<'static>) -> Option<usize> {
+        self.lock().lines.overflow_bytes(handler)
+    }
+
+    #[cold]
+    fn warn_of_backlog(&self, core: &Core, handler: HandlerName<'static>) {
+        if let Some(bytes) =
+            self.overflow_bytes(handler).filter(|bytes| *bytes > core.config.peer_queue_bytes)
+        {
+            losses::log_backlog(core, &self.peer, handler.kind, bytes);
         }
-        state.is_at_request_limit(core) && state.requests.values().any(|request| request.handler == handler)
     }
 
     /// Checks all limits, and reserves the message's bytes in the budget. Returns the message's lane.
@@ -64,7 +77,7 @@ impl Link {
         core: &Core,
         state: &mut LinkState,
         lane: Lane,
-        outbound: &OutboundMessage,
+        outbound: &mut OutboundMessage,
     ) -> Result<Lane, SendError> {
         if let Some(cause) = state.ended {
             return Err(if cause == Cause::Stopped { SendError::Stopped } else { SendError::Gone });
@@ -80,16 +93,32 @@ impl Link {
         };
 
         // The handlers' shares matter only when a limit is near. Waiting senders have the lowest limits.
-        let (queued_count, queued_bytes) = state.queue.held();
+        let (queued_count, queued_bytes) = state.queued();
         let is_far_from_limits = queued_count < WhenFull::Wait.common_part(core.config.peer_queue_depth)
             && queued_bytes + len <= WhenFull::Wait.common_part(core.config.peer_queue_bytes)
             && !state.is_at_request_limit(core);
-        if is_far_from_limits && self.budget.try_reserve_if_ample(outbound.report.queue_bytes(len)) {
+        if is_far_from_limits && self.budgets.queues.try_reserve_if_ample(outbound.report.queue_bytes(len)) {
             return Ok(lane);
         }
 
-        let is_admitted = self.admit_by_share(core, state, outbound);
+        let is_admitted =
+            self.admit_by_share(core, state, outbound) || self.admit_to_overflow(state, outbound);
         if is_admitted { Ok(lane) } else { Err(SendError::Full) }
+    }
+
+    #[cold]
+    fn admit_to_overflow(&self, state: &LinkState, outbound: &mut OutboundMessage) -> bool {
+        if matches!(outbound.when_full, WhenFull::Fail | WhenFull::Wait) {
+            return false;
+        }
+        outbound.place = Place::Overflow;
+
+        // The link counts as one handler, so that a stuck peer leaves a reserve to the others.
+        let (count, bytes) = state.lines.overflow;
+        let of_link = bytes + count * ENTRY_BYTES;
+        let usage = Usage { total: 0, of_kind: of_link, of_handler: of_link };
+        let growth = outbound.report.overflow_bytes(outbound.bytes.len());
+        self.budgets.overflow(outbound.when_full).try_reserve(growth, usage, WhenFull::Fail)
     }
 
     /// Admits the message if it fits into its handler's share of each limit, and reserves its bytes in the budget.
@@ -102,7 +131,7 @@ impl Link {
         let len = outbound.bytes.len();
         let treated_as = state.sender_treatment(handler, outbound.when_full);
 
-        let usage = state.shares.usage(handler, state.queue.held());
+        let usage = state.shares.usage(handler, state.queued());
         let fits_count =
             usage.messages.is_below_min_share(max_count) || treated_as.fits(max_count, usage.messages, 1);
         if !fits_count || !treated_as.fits(max_bytes, usage.bytes, len) {
@@ -120,44 +149,30 @@ impl Link {
         }
 
         // The budget comes last, so that a refused message never has a reservation to undo.
-        self.budget.try_reserve(outbound.report.queue_bytes(len), usage.bytes, treated_as)
+        self.budgets.queues.try_reserve(outbound.report.queue_bytes(len), usage.bytes, treated_as)
     }
 }
 
 impl LinkState {
-    /// Adds an admitted message to the queue. The message is held if its handler is paused, or if it must not pass the
-    /// handler's messages on another lane.
-    #[inline(always)]
-    pub(super) fn enqueue(&mut self, lane: Lane, mut outbound: OutboundMessage) {
-        let len = outbound.bytes.len();
-        self.last_position += 1;
-        outbound.position = self.last_position;
-
-        let may_change_lane = lane == Lane::Bulk || !self.lane_order.is_empty();
-        let waits_for_lane = may_change_lane && self.add_to_lane_order(lane, &outbound);
-        self.shares.add(outbound.kind.handler(), len, outbound.when_full);
-
-        // The push cannot fail: the queue itself is `UNLIMITED`, and only `admit` enforces limits.
-        let _ = if waits_for_lane || self.is_paused(outbound.kind.handler()) {
-            self.queue.push_paused(lane, outbound, len)
-        } else {
-            self.queue.push(lane, outbound, len)
-        };
+    /// Returns the number and the size of the messages that count against the limits of the queue.
+    #[inline]
+    pub(super) fn queued(&self) -> (usize, usize) {
+        let (count, bytes) = self.queue.held();
+        let (held_count, held_bytes) = self.lines.held;
+        (count + held_count, bytes + held_bytes)
     }
 
-    /// Returns whether the message must wait for the messages of its handler on another lane.
-    #[inline(never)]
-    fn add_to_lane_order(&mut self, lane: Lane, outbound: &OutboundMessage) -> bool {
-        // A large request must not delay the requests of other callers, and the library orders its own messages.
-        let is_unlogged = matches!(outbound.report, DeliveryReport::Unlogged(_));
-        if let MessageKind::Tell(handler) = outbound.kind
-            && lane == Lane::Bulk
-            && !is_unlogged
-        {
-            let usage = self.shares.usage(handler, self.queue.held());
-            self.lane_order.begin(handler, usage.messages.of_handler);
+    /// Returns whether a message may leave the overflow, while its handler has `in_flight` messages in the lanes.
+    ///
+    /// The overflow fills half of each limit, like a sender that waits. One message may exceed that, so that other
+    /// senders cannot stop the handler altogether.
+    pub(super) fn has_room_for_overflow(&self, message: &OutboundMessage, in_flight: usize) -> bool {
+        let (mut count, bytes) = self.queue.held();
+        if message.report.is_unsent_request() {
+            count += self.requests.len();
         }
-        self.lane_order.add(lane, outbound)
+        let allowed = |limit: usize| if in_flight == 0 { limit + limit / 4 } else { limit / 2 };
+        count < allowed(self.max_queued.0) && bytes < allowed(self.max_queued.1)
     }
 
     /// Returns the number of requests without a response, whether or not they have been sent.

@@ -64,6 +64,9 @@ impl Link {
                 ended.push(outbound.end(lane, Err(reason)));
             });
 
+            let held = state.take_held(|_| true, |_, _| true);
+            ended.extend(held.map(|(lane, outbound)| outbound.never_sent(lane, cause)));
+
             let wakers = state.connections.each_mut().map(|connection| connection.waker.take());
             let requests = std::mem::take(&mut state.requests);
             (requests, wakers)

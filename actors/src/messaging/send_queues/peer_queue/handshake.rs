@@ -8,7 +8,7 @@ use memberlist_protocol::link::{Carrier, Hello, InvalidAck, Lane, Limits, Welcom
 
 use super::{Link, LinkState, end_message};
 use crate::messaging::send_queues::ToLink;
-use crate::messaging::send_queues::message::EndedMessages;
+use crate::messaging::send_queues::message::{EndedMessages, OutboundMessage};
 use crate::public_types::{Cause, LinkEvent};
 use crate::runtime::Core;
 
@@ -44,7 +44,7 @@ impl Link {
         now: Instant,
     ) -> Result<(), InvalidAck> {
         let carrier = hello.carrier;
-        let needs_bulk_connection = self.update(core, |state, ended| {
+        self.update(core, |state, ended| {
             // The welcome acts as an acknowledgement, so it can end messages from earlier connections.
             let LinkState { queue, requests, .. } = state;
             queue.welcomed(carrier, &welcome.lanes, |outbound, id, outcome| {
@@ -57,7 +57,7 @@ impl Link {
                 state.status.active_since = Some(now);
                 state.status.remote = Some(remote);
             }
-            let has_moved_to_bulk = state.apply_limits(welcome.limits, ended);
+            state.apply_limits(welcome.limits, ended);
 
             // A connection that has no messages left to retransmit is treated as making progress.
             let has_progressed = !ended.is_empty() || !state.must_retransmit(carrier);
@@ -65,13 +65,10 @@ impl Link {
             connection.last_accepted = hello.connection;
             connection.is_up = true;
             connection.has_progressed |= has_progressed;
-            Ok::<_, InvalidAck>(has_moved_to_bulk)
+            Ok::<_, InvalidAck>(())
         })?;
 
         let _ = self.inbox.push_unbounded(ToLink::Up(carrier));
-        if needs_bulk_connection {
-            let _ = self.inbox.push_unbounded(ToLink::Wanted(Carrier::Bulk));
-        }
         if carrier == Carrier::Main {
             core.link_event(&LinkEvent::Up { peer: self.peer.clone(), remote });
         }
@@ -86,37 +83,23 @@ impl LinkState {
     }
 
     /// Applies the peer's size limits to unsent messages. A message that is too large for the main connection
-    /// moves to the bulk connection. A message that is too large for the bulk connection fails. Returns
-    /// whether any message was moved.
-    fn apply_limits(&mut self, limits: Limits, ended: &mut EndedMessages) -> bool {
+    /// moves to the bulk connection. A message that is too large for the bulk connection fails.
+    fn apply_limits(&mut self, limits: Limits, ended: &mut EndedMessages) {
         let previous_limits = self.limits.replace(limits);
         if previous_limits == Some(limits) {
-            return false;
+            return;
         }
 
-        // A move changes which later messages must wait, so all unsent messages are queued again, in their order.
-        let mut unsent = Vec::new();
-        self.queue.take_back(
-            |_, _| true,
-            |lane, outbound| match select_lane(lane, outbound.bytes.len(), limits) {
-                Ok(new_lane) => unsent.push((lane, new_lane, outbound)),
-                Err(_) => ended.push(outbound.never_sent(lane, Cause::TooLarge)),
-            },
-        );
-        unsent.sort_unstable_by_key(|(_, _, outbound)| outbound.position);
-        for (_, _, outbound) in &unsent {
-            let handler = outbound.kind.handler();
-            self.shares.subtract(handler, outbound.bytes.len(), outbound.when_full);
-            self.lane_order.remove(handler, outbound.position);
-        }
+        let is_too_large =
+            |lane, outbound: &OutboundMessage| select_lane(lane, outbound.bytes.len(), limits).is_err();
+        let too_large = self.take_unsent(|_| true, is_too_large);
+        ended.extend(too_large.map(|(lane, outbound)| outbound.never_sent(lane, Cause::TooLarge)));
 
-        let has_moved = unsent.iter().any(|(lane, new_lane, _)| lane != new_lane);
-        for (_, new_lane, outbound) in unsent {
-            self.enqueue(new_lane, outbound);
+        // A move changes which later messages must wait.
+        if self.queue.unsent().any(|outbound| outbound.bytes.len() > limits.over(Carrier::Main)) {
+            self.hold_unsent();
         }
-        // The other connection may have found its queue empty, while a message that is no longer held was in it.
-        self.wake_all_tasks();
-        has_moved
+        self.lines.move_to_bulk(limits.over(Carrier::Main));
     }
 }
 

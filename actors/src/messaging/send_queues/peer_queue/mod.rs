@@ -16,12 +16,13 @@ use std::time::{Duration, Instant};
 use memberlist_protocol::internal::{SortedMap, SortedSet, lock};
 use memberlist_protocol::link::{Carrier, InvalidAck, Lane, Limits, LinkSender};
 use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::message::Receipt;
 use tokio::sync::{Notify, Semaphore};
 
-use super::budget::QueueBudget;
+use super::budget::Budgets;
 use super::losses;
-use super::message::{EndedMessage, EndedMessages, LostMessage, MessageKind, OutboundMessage};
+use super::message::{EndedMessage, EndedMessages, LostMessage, MessageKind, OutboundMessage, Place};
 use super::peer_clock::PeerClock;
 use super::shares::Shares;
 use super::stalls::Stalls;
@@ -35,16 +36,18 @@ use crate::public_types::{Cause, LinkEvent, NotSent};
 use crate::runtime::inbox::keep_waker;
 use crate::runtime::{Core, Inbox, now};
 
+mod actors;
 mod admission;
 mod closing;
 mod handshake;
-mod lane_order;
+mod lines;
 mod mismatches;
 mod pauses;
 mod pending;
 mod requests;
 
-use lane_order::LaneOrder;
+use actors::PeerActors;
+use lines::Lines;
 use pauses::{Pause, RecentResumes};
 use requests::{PendingRequest, PendingRequests, end_message, fail_requests};
 
@@ -109,12 +112,16 @@ pub struct LinkStatus {
 
 /// The part of a link that its lock protects.
 struct LinkState {
-    /// The messages that are unsent or unacknowledged.
+    /// The lanes, with the messages that may be sent or are unacknowledged.
     queue: LinkSender<OutboundMessage>,
-    /// How much of `queue` each of the peer's handlers uses.
+    /// The messages that must wait.
+    lines: Lines,
+    actors: PeerActors,
+    /// How much of `queue` and `lines` each of the peer's handlers uses.
     shares: Shares,
-    lane_order: LaneOrder,
-    /// The position of the latest message in `queue`.
+    /// The settings `peer_queue_depth` and `peer_queue_bytes`.
+    max_queued: (usize, usize),
+    /// The position of the latest message.
     last_position: u64,
     /// The requests that have been sent, and wait for their responses.
     requests: PendingRequests,
@@ -126,8 +133,6 @@ struct LinkState {
     connections: [ConnectionState; 2],
     /// The sequence number of the link's most recent connection. It increases with each handshake.
     last_connection: u64,
-    /// The latest time at which the messages have failed because the main connection was down for too long.
-    gave_up_at: Option<Instant>,
     /// The peer's message size limits, once known.
     limits: Option<Limits>,
     /// The estimate of the peer's clock. Each handshake replaces it.
@@ -158,6 +163,36 @@ impl LinkState {
         self.requests.retain(|request| !request.responder.is_closed());
     }
 
+    /// Removes the unsent messages that are selected by their handler and by themselves.
+    fn take_unsent(
+        &mut self,
+        selects_handler: impl Fn(HandlerName<'static>) -> bool,
+        selects: impl Fn(Lane, &OutboundMessage) -> bool,
+    ) -> impl Iterator<Item = (Lane, OutboundMessage)> {
+        let mut taken = Vec::new();
+        self.queue.take_back(
+            |lane, message| selects(lane, message) && selects_handler(message.kind.handler()),
+            |lane, message| taken.push((lane, message)),
+        );
+        taken.into_iter().chain(self.take_held(selects_handler, selects))
+    }
+
+    fn remove_obsolete(
+        &mut self,
+        selects_handler: impl Fn(HandlerName<'static>) -> bool,
+        now: Instant,
+        ended: &mut EndedMessages,
+    ) {
+        let is_obsolete = |_lane, outbound: &OutboundMessage| match outbound.kind {
+            MessageKind::Ask(_, deadline) => deadline <= now,
+            MessageKind::Tell(_) | MessageKind::Broadcast => outbound.report.is_cancelled(),
+        };
+        for (lane, outbound) in self.take_unsent(selects_handler, is_obsolete) {
+            let cause = if outbound.report.is_cancelled() { Cause::Invalidated } else { Cause::Expired };
+            ended.push(outbound.never_sent(lane, cause));
+        }
+    }
+
     fn is_idle(&self, carrier: Carrier) -> bool {
         if !self.queue.is_empty(carrier) {
             return false;
@@ -166,20 +201,20 @@ impl LinkState {
             return true;
         }
 
-        // Responses and resume frames arrive over the main connection.
-        let expects_frames = !self.requests.is_empty() || !self.pauses.is_empty();
+        // Responses, answers and resume frames arrive over the main connection.
+        let expects_frames = !self.requests.is_empty() || !self.pauses.is_empty() || self.lines.holds_any();
         let watches_bulk = self.is_bulk_watched && !self.queue.is_settled(Carrier::Bulk);
         !expects_frames && !watches_bulk
     }
 
     /// Removes ended messages from the link's accounting, and adds their outcomes to its status.
     #[inline(always)]
-    fn count_ended(&mut self, ended: &EndedMessages) -> EndedTotals {
+    fn count_ended(&mut self, ended: &EndedMessages, budgets: &Budgets) -> EndedTotals {
         let mut totals = EndedTotals::default();
         for message in ended {
             self.shares.subtract(message.handler, message.len, message.when_full);
-            if !self.lane_order.is_empty() && self.lane_order.remove(message.handler, message.position) {
-                self.release(message.handler);
+            if !self.lines.is_empty() {
+                self.lines.note_end(message);
             }
             if message.report.is_unsent_request() {
                 self.unsent_requests -= 1;
@@ -187,7 +222,11 @@ impl LinkState {
             if message.outcome.is_ok() {
                 totals.delivered_by_lane[message.lane as usize] += 1;
             }
-            totals.budget_bytes += message.report.queue_bytes(message.len);
+            if message.place == Place::Queue {
+                totals.budget_bytes += message.report.queue_bytes(message.len);
+            } else {
+                budgets.overflow(message.when_full).release(message.report.overflow_bytes(message.len));
+            }
         }
 
         let delivered: u64 = totals.delivered_by_lane.iter().sum();
@@ -197,11 +236,19 @@ impl LinkState {
     }
 }
 
+/// The state of a link after [`Link::write_queued`].
+pub(crate) struct AfterWrite {
+    /// See [`Link::is_idle`].
+    pub(crate) is_idle: bool,
+    /// Whether the main connection must call [`Link::take_questions`].
+    pub(crate) has_questions: bool,
+}
+
 /// The sums over a batch of ended messages.
 #[derive(Default)]
 struct EndedTotals {
     delivered_by_lane: [u64; Lane::ALL.len()],
-    /// The bytes that the messages had reserved in the [`QueueBudget`].
+    /// The bytes that the messages had reserved in the budget of the queues.
     budget_bytes: usize,
 }
 
@@ -226,29 +273,29 @@ pub(crate) struct Link {
     pub(crate) waiters: Waiters,
     pub(crate) stalls: Stalls,
     pub(crate) upload_handshakes: Semaphore,
-    /// The memory budget that all links share.
-    budget: Arc<QueueBudget>,
+    budgets: Arc<Budgets>,
     mismatches: Arc<TypeMismatches>,
 }
 
 impl Link {
     pub(super) fn new(
+        core: &Core,
         peer: NodeId,
-        number: u64,
-        budget: Arc<QueueBudget>,
+        budgets: Arc<Budgets>,
         mismatches: Arc<TypeMismatches>,
     ) -> Self {
         let state = LinkState {
             queue: LinkSender::new(UNLIMITED, UNLIMITED),
+            lines: Lines::default(),
+            actors: PeerActors::new(core, &peer),
             shares: Shares::default(),
-            lane_order: LaneOrder::default(),
+            max_queued: (core.config.peer_queue_depth, core.config.peer_queue_bytes),
             last_position: 0,
             requests: PendingRequests::default(),
             unsent_requests: 0,
             next_response: 0,
             connections: Default::default(),
             last_connection: 0,
-            gave_up_at: None,
             limits: None,
             clock: PeerClock::new(0, now()),
             pauses: Vec::new(),
@@ -265,7 +312,7 @@ impl Link {
 
         Self {
             peer,
-            number,
+            number: core.next_id(),
             inbox: Inbox::new(INBOX_CAPACITY, INBOX_CAPACITY),
             is_registered: AtomicBool::new(true),
             state: Mutex::new(state),
@@ -273,7 +320,7 @@ impl Link {
             waiters: Waiters::default(),
             stalls: Stalls::default(),
             upload_handshakes: Semaphore::new(MAX_UPLOAD_HANDSHAKES),
-            budget,
+            budgets,
             mismatches,
         }
     }
@@ -346,8 +393,13 @@ impl Link {
 
     pub(crate) fn status(&self) -> LinkStatus {
         let state = self.lock();
-        let (queued, queued_bytes) = state.queue.held();
-        LinkStatus { queued, queued_bytes, ..state.status.clone() }
+        let (count, bytes) = state.queued();
+        let (overflow_count, overflow_bytes) = state.lines.overflow;
+        LinkStatus {
+            queued: count + overflow_count,
+            queued_bytes: bytes + overflow_bytes,
+            ..state.status.clone()
+        }
     }
 
     /// Records that a connection has ended. The end of the main connection also ends all pauses.
@@ -365,12 +417,14 @@ impl Link {
         if carrier == Carrier::Main {
             state.status.active_since = None;
             state.status.rtt = None;
+            state.actors.on_connection_end();
             state.resume_all();
+            self.advance(&mut state);
         }
     }
 
     /// Passes queued messages to `write` until it returns false. If the queue was empty, `waker` is woken
-    /// when a message is queued. Returns whether the connection is [idle](Self::is_idle).
+    /// when a message is queued.
     ///
     /// A written request starts to wait for its response. A link that is closing or has ended writes nothing, and
     /// counts as idle.
@@ -379,12 +433,13 @@ impl Link {
         carrier: Carrier,
         waker: &Waker,
         mut write: impl FnMut(Lane, u64, &OutboundMessage) -> bool,
-    ) -> bool {
+    ) -> AfterWrite {
         let mut state = self.lock();
         if state.ended.is_some() || state.closing_until.is_some() {
             keep_waker(&mut state.connections[carrier as usize].waker, waker);
-            return true;
+            return AfterWrite { is_idle: true, has_questions: false };
         }
+        let has_questions = state.actors.has_unwritten_questions();
 
         let LinkState { queue, requests, unsent_requests, .. } = &mut *state;
         let mut has_written = false;
@@ -410,13 +465,13 @@ impl Link {
             // Store the waker only when the queue is empty. A busy task polls again anyway, and each wakeup
             // costs the sender a system call.
             keep_waker(&mut state.connections[carrier as usize].waker, waker);
-            return state.is_idle(carrier);
+            return AfterWrite { is_idle: state.is_idle(carrier), has_questions };
         }
         if has_written_request && carrier == Carrier::Bulk {
             // The response will arrive over the main connection.
             self.wake_connection(state, Carrier::Main);
         }
-        false
+        AfterWrite { is_idle: false, has_questions }
     }
 
     /// Must be called before the bulk connection writes a batch of messages that begins with `first`. Starts a new
@@ -447,6 +502,30 @@ impl Link {
         }
         if must_connect {
             let _ = self.inbox.push_unbounded(ToLink::Wanted(carrier));
+        }
+    }
+
+    /// Releases the held messages that need not wait any longer, and wakes the connections that have work.
+    #[inline(never)]
+    fn advance(&self, state: &mut LinkState) {
+        if state.lines.must_release {
+            state.release();
+        }
+        for carrier in Carrier::ALL {
+            let awaits_peer = state.lines.holds_any()
+                && (state.actors.has_unwritten_questions()
+                    || !state.connections[Carrier::Main as usize].is_up);
+            if !(state.queue.has_next(carrier) || carrier == Carrier::Main && awaits_peer) {
+                continue;
+            }
+
+            let connection = &mut state.connections[carrier as usize];
+            if let Some(waker) = connection.waker.take() {
+                waker.wake();
+            }
+            if connection.request() {
+                let _ = self.inbox.push_unbounded(ToLink::Wanted(carrier));
+            }
         }
     }
 
@@ -520,16 +599,19 @@ impl Link {
     pub(crate) fn purge(&self, core: &Core, now: Instant) {
         self.update(core, |state, ended| {
             state.remove_abandoned_requests();
-
-            let is_obsolete = |_lane, outbound: &OutboundMessage| match outbound.kind {
-                MessageKind::Ask(_, deadline) => deadline <= now,
-                MessageKind::Tell(_) | MessageKind::Broadcast => outbound.report.is_cancelled(),
-            };
-            state.queue.take_back(is_obsolete, |lane, outbound| {
-                let cause = if outbound.report.is_cancelled() { Cause::Invalidated } else { Cause::Expired };
-                ended.push(outbound.never_sent(lane, cause));
-            });
+            state.actors.limit_answers();
+            if state.queued().0 == 0 {
+                // The next burst may go to a slower handler.
+                state.lines.acknowledged = 0;
+            }
+            state.lines.must_release = true;
+            state.remove_obsolete(|_| true, now, ended);
         });
+    }
+
+    /// Removes the unsent requests for `handler` that have expired by `deadline`. They fail as not executed.
+    pub(crate) fn expire_requests(&self, core: &Core, handler: HandlerName<'static>, deadline: Instant) {
+        self.update(core, |state, ended| state.remove_obsolete(|name| name == handler, deadline, ended));
     }
 
     /// Fails all messages that are queued for a connection. Called when the connection has been down for too
@@ -548,15 +630,14 @@ impl Link {
             queue.give_up(carrier, |outbound, id, outcome| {
                 end_message(ended, requests, outbound, id, outcome);
             });
-            queue.take_back(
-                |lane, _| lane.carrier() == carrier,
-                |lane, outbound| ended.push(outbound.never_sent(lane, Cause::LinkLost)),
-            );
+            let unsent = state.take_unsent(|_| true, |lane, _| lane.carrier() == carrier);
+            ended.extend(unsent.map(|(lane, outbound)| outbound.never_sent(lane, Cause::LinkLost)));
 
-            // All responses arrive over the main connection.
+            // All responses arrive over the main connection, and so does what the held messages wait for.
             if carrier == Carrier::Main {
-                fail_requests(std::mem::take(requests), Cause::LinkLost);
-                state.gave_up_at = Some(now());
+                fail_requests(std::mem::take(&mut state.requests), Cause::LinkLost);
+                let held = state.take_held(|_| true, |_, _| true);
+                ended.extend(held.map(|(lane, outbound)| outbound.never_sent(lane, Cause::LinkLost)));
             }
             true
         })
@@ -573,11 +654,14 @@ impl Link {
 
         let has_freed_capacity = !ended.is_empty() || state.requests.len() < requests_before;
         let must_wake_senders = has_freed_capacity || state.ended.is_some();
-        let totals = state.count_ended(&ended);
+        let totals = state.count_ended(&ended, &self.budgets);
+        if state.lines.must_release {
+            self.advance(&mut state);
+        }
         drop(state);
 
         if !ended.is_empty() {
-            self.budget.release(totals.budget_bytes);
+            self.budgets.queues.release(totals.budget_bytes);
             core.counters.delivered(totals.delivered_by_lane);
             self.report_outcomes(core, ended);
         }
@@ -637,7 +721,6 @@ impl Link {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use memberlist_protocol::wire::handler_name::HandlerName;
 
     use super::*;
     use crate::messaging::handlers::tests::{node, simulate};

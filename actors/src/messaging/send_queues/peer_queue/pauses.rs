@@ -1,5 +1,5 @@
 //! Per-kind flow control. A peer pauses a message kind when its handler's queue is full. Messages of that
-//! kind stay queued, while other kinds are still sent.
+//! kind are then [held](super::lines), and so are the later messages for the same actor.
 //!
 //! In this module, a `kind` is a [`HandlerName`] in its wire form, so each numbered handler is paused separately.
 
@@ -11,9 +11,8 @@ use memberlist_protocol::link::Carrier;
 use memberlist_protocol::wire::handler_name::HandlerName;
 
 use super::{Link, LinkState};
-use crate::messaging::send_queues::losses::HANDLER_STUCK;
 use crate::public_types::Cause;
-use crate::runtime::Core;
+use crate::runtime::{Core, now};
 
 /// Maximum number of message kinds that a peer can pause at the same time. If the peer asks to pause more
 /// kinds, this node keeps sending them. The peer then rejects any messages that do not fit into its handlers'
@@ -22,10 +21,11 @@ const MAX_PAUSED: usize = 1024;
 
 pub(super) struct Pause {
     kind: Box<str>,
+    began_at: Instant,
     /// The time of the latest pause frame. The peer repeats that frame while its handler makes progress.
     renewed_at: Instant,
-    /// The latest time at which the handler's messages have failed, unless it has made progress since.
-    failed_at: Option<Instant>,
+    /// Whether the handler's messages have failed, and it has made no progress since.
+    is_stuck: bool,
 }
 
 /// The kinds that have been resumed since the bulk connection began to write its latest batch of messages. A pause for
@@ -61,36 +61,12 @@ impl LinkState {
         self.pauses.iter().any(|pause| HandlerName::read(&pause.kind) == handler)
     }
 
-    fn failed_at(&self, handler: HandlerName<'_>) -> Option<Instant> {
-        self.pauses.iter().find(|pause| HandlerName::read(&pause.kind) == handler)?.failed_at
-    }
-
     /// Resumes sending all paused message kinds. A pause lasts only as long as its connection, because the
     /// peer can send the resume frame only over that connection.
     pub(super) fn resume_all(&mut self) {
         self.recent_resumes = RecentResumes::All;
-        if !self.pauses.is_empty() {
-            self.pauses.clear();
-            self.queue.resume(|outbound| !self.lane_order.holds(outbound));
-            self.wake_all_tasks();
-        }
-    }
-
-    /// Releases the messages for `handler` that wait neither for a resume nor for a message on another lane.
-    pub(super) fn release(&mut self, handler: HandlerName<'_>) {
-        if self.is_paused(handler) {
-            return;
-        }
-        self.queue.resume(|outbound| outbound.kind.handler() == handler && !self.lane_order.holds(outbound));
-        self.wake_all_tasks();
-    }
-
-    pub(super) fn wake_all_tasks(&mut self) {
-        for connection in &mut self.connections {
-            if let Some(waker) = connection.waker.take() {
-                waker.wake();
-            }
-        }
+        self.pauses.clear();
+        self.lines.must_release = true;
     }
 }
 
@@ -114,16 +90,19 @@ impl Link {
     fn pause_locked(&self, mut state: MutexGuard<'_, LinkState>, kind: &str, now: Instant) {
         if let Some(pause) = state.pauses.iter_mut().find(|pause| *pause.kind == *kind) {
             pause.renewed_at = now;
-            pause.failed_at = None;
+            pause.is_stuck = false;
             return;
         }
         if state.pauses.len() >= MAX_PAUSED {
             return;
         }
 
-        state.pauses.push(Pause { kind: kind.into(), renewed_at: now, failed_at: None });
+        state.pauses.push(Pause { kind: kind.into(), began_at: now, renewed_at: now, is_stuck: false });
         let handler = HandlerName::read(kind);
-        state.queue.pause(|outbound| outbound.kind.handler() == handler);
+        if state.queue.unsent().any(|outbound| outbound.kind.handler() == handler) {
+            state.hold_unsent();
+            self.advance(&mut state);
+        }
 
         // The resume frame will arrive over the main connection.
         self.wake_connection(state, Carrier::Main);
@@ -133,69 +112,62 @@ impl Link {
     pub(crate) fn resume(&self, kind: &str) {
         let mut state = self.lock();
         state.recent_resumes.add(kind);
-        state.pauses.retain(|pause| *pause.kind != *kind);
-        state.release(HandlerName::read(kind));
+        let Some(index) = state.pauses.iter().position(|pause| *pause.kind == *kind) else { return };
+        let pause = state.pauses.remove(index);
+        state.lines.note_resume(HandlerName::read(kind), now() - pause.began_at);
+        self.advance(&mut state);
     }
 
-    /// Fails the messages of the paused handlers that have made no progress for `link_window`. The pauses remain.
+    /// Fails the messages of the handlers that have been paused without progress, or have not been served, for
+    /// `link_window`. The pauses remain.
     pub(crate) fn fail_stuck_messages(&self, core: &Core, now: Instant) {
+        let timeout = core.config.link_window;
         self.update(core, |state, ended| {
-            let mut stuck_handlers = SortedSet::new();
-            for Pause { kind, renewed_at, failed_at } in &mut state.pauses {
-                if *renewed_at + core.config.link_window <= now {
-                    *failed_at = Some(now);
-                    stuck_handlers.insert(HandlerName::read(kind));
-                }
+            let mut stuck_kinds = Vec::new();
+            for pause in state.pauses.iter_mut().filter(|pause| pause.renewed_at + timeout <= now) {
+                pause.is_stuck = true;
+                stuck_kinds.push(pause.kind.clone());
             }
+            let stuck: SortedSet<_> = stuck_kinds.iter().map(|kind| HandlerName::read(kind)).collect();
+            let unserved = state.lines.unserved_for(timeout, now);
 
-            state.queue.take_back(
-                |_lane, outbound| stuck_handlers.contains(&outbound.kind.handler()),
-                |lane, outbound| ended.push(outbound.never_sent(lane, Cause::Busy)),
-            );
+            for (handlers, cause) in [(stuck, Cause::Busy), (unserved, Cause::NoHandler)] {
+                let failed = state.take_held(|handler| handlers.contains(&handler), |_, _| true);
+                ended.extend(failed.map(|(lane, outbound)| outbound.never_sent(lane, cause)));
+            }
         });
     }
 
-    /// Returns the reason if the waiting messages for `handler` have failed since `time`.
-    pub(crate) fn failure_since(&self, handler: HandlerName<'_>, time: Instant) -> Option<&'static str> {
-        let state = self.lock();
-        if state.gave_up_at > Some(time) {
-            return Some("the peer could not be reached for link_window");
-        }
-
-        (state.failed_at(handler) > Some(time)).then_some(HANDLER_STUCK)
-    }
-
     pub(crate) fn is_stuck(&self, handler: HandlerName<'_>) -> bool {
-        self.lock().failed_at(handler).is_some()
+        self.lock().pauses.iter().any(|pause| pause.is_stuck && HandlerName::read(&pause.kind) == handler)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use memberlist_protocol::membership::NodeId;
-
     use super::*;
+    use crate::messaging::handlers::tests::{node, simulate};
     use crate::messaging::send_queues::MessageKind;
-    use crate::messaging::send_queues::budget::QueueBudget;
-    use crate::runtime::now;
 
     #[test]
     fn pause_from_the_bulk_connection_applies_unless_a_resume_has_overtaken_it() {
-        let blob = MessageKind::Tell(HandlerName::of("blob/1"));
-        let is_paused_after = |during_batch: fn(&Link)| {
-            let link = Link::new(NodeId::new("peer", 1), 1, Arc::new(QueueBudget::new(100)), Arc::default());
-            link.resume("blob/1");
-            link.begin_bulk_batch(blob);
-            during_batch(&link);
-            link.pause_unless_resumed("blob/1", now());
-            link.lock().is_paused(blob.handler())
-        };
+        simulate(async {
+            let node = node().await;
+            let own = node.core.view.borrow().local().id.clone();
+            let link = node.messaging.link_to(&own).unwrap();
+            let blob = MessageKind::Tell(HandlerName::of("blob/1"));
+            let is_paused_after = |during_batch: fn(&Link)| {
+                link.resume("blob/1");
+                link.begin_bulk_batch(blob);
+                during_batch(&link);
+                link.pause_unless_resumed("blob/1", now());
+                link.lock().is_paused(blob.handler())
+            };
 
-        assert!(is_paused_after(|_| {}));
-        assert!(is_paused_after(|link| link.resume("other/1")));
-        assert!(!is_paused_after(|link| link.resume("blob/1")));
-        assert!(!is_paused_after(|link| link.record_connection_end(Carrier::Main)));
+            assert!(is_paused_after(|_| {}));
+            assert!(is_paused_after(|link| link.resume("other/1")));
+            assert!(!is_paused_after(|link| link.resume("blob/1")));
+            assert!(!is_paused_after(|link| link.record_connection_end(Carrier::Main)));
+        });
     }
 }

@@ -23,7 +23,7 @@ use crate::keyed::saved_state::HandedState;
 /// Asks the host of some busy keys for their states. The response has one item for each key.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Vec<Collected>")]
-#[peer_message(kind = "services.collect/1")]
+#[peer_message(library, kind = "services.collect/1")]
 pub(crate) struct Collect(pub(crate) Vec<(Arc<str>, Receipt)>);
 
 /// What the new owner has done with a key's last change.
