@@ -99,6 +99,9 @@
 //! implementations of [`PeerMessage`](trait@PeerMessage) types, and the [`TraceHook`]. The node calls the
 //! application by sending messages to its actors, and every request to the application has a deadline.
 
+// The derive macro names this crate.
+extern crate self as actix_memberlist;
+
 mod assembly;
 mod cluster;
 mod context;

@@ -2,15 +2,15 @@
 
 use actix::Message;
 use actix_memberlist::PeerMessage;
-use actix_memberlist::peer_messages::Lane;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::status::{Log, Role};
 
 /// A request for the leader.
-#[derive(Message, Serialize, Deserialize)]
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Reply")]
+#[peer_message(library, kind = "raft.call/1")]
 pub(crate) enum Call {
     /// An encoded command.
     Write(Bytes),
@@ -18,11 +18,6 @@ pub(crate) enum Call {
     Read(Bytes),
     /// A membership change, with voters identified by node name.
     Change { remove: Option<String>, add: Option<String> },
-}
-
-impl PeerMessage for Call {
-    const KIND: &'static str = "raft.call/1";
-    const IS_LIBRARY: bool = true;
 }
 
 /// The response to a [`Call`].
@@ -46,26 +41,16 @@ pub(crate) enum Failure {
 }
 
 /// A request for the schemas of a voter's types, in the order of [`Part`](crate::schemas::Part).
-#[derive(Message, Serialize, Deserialize)]
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Vec<Bytes>")]
+#[peer_message(library, kind = "raft.describe/1", lane = Urgent)]
 pub(crate) struct Describe;
 
-impl PeerMessage for Describe {
-    const KIND: &'static str = "raft.describe/1";
-    const IS_LIBRARY: bool = true;
-    const LANE: Lane = Lane::Urgent;
-}
-
 /// A request for a voter's [`State`].
-#[derive(Message, Serialize, Deserialize)]
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "State")]
+#[peer_message(library, kind = "raft.inquiry/1", lane = Urgent)]
 pub(crate) struct Inquiry;
-
-impl PeerMessage for Inquiry {
-    const KIND: &'static str = "raft.inquiry/1";
-    const IS_LIBRARY: bool = true;
-    const LANE: Lane = Lane::Urgent;
-}
 
 /// A voter's view of itself and its group.
 #[derive(Serialize, Deserialize)]

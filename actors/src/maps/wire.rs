@@ -6,6 +6,7 @@
 //! be verified.
 
 use actix::Message;
+use actix_memberlist_derive::PeerMessage;
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::sync::lww_map::eviction::Cutoffs;
 use memberlist_protocol::sync::lww_map::{Digest, Page, Write};
@@ -13,7 +14,6 @@ use serde::{Deserialize, Serialize};
 
 use super::history::{Gap, History};
 use crate::public_types::MissingReason;
-use crate::public_types::peer_message::{Lane, PeerMessage};
 
 /// A [`NodeId`] on the wire.
 #[derive(Clone, Serialize, Deserialize)]
@@ -61,20 +61,15 @@ pub(super) struct Profile {
 
 /// Notifies a member that the sender has the map open. The response is `None` if the member does not have the
 /// map open.
-#[derive(Message, Serialize, Deserialize)]
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Option<Greeting>")]
+#[peer_message(library, kind = "memberlist.map.greet/1", lane = Bulk)]
 pub(crate) struct Greet {
     pub(super) name: String,
     pub(super) from: Instance,
     pub(super) profile: Profile,
     /// Whether the response should list the other holders.
     pub(super) wants_holders: bool,
-}
-
-impl PeerMessage for Greet {
-    const KIND: &'static str = "memberlist.map.greet/1";
-    const IS_LIBRARY: bool = true;
-    const LANE: Lane = Lane::Bulk;
 }
 
 /// The response to [`Greet`].
@@ -89,17 +84,13 @@ pub(crate) struct Greeting {
 
 /// A broadcast that announces that the sender has opened a map. It is used when the cluster is too large to
 /// send `Greet` to every member.
-#[derive(Message, Serialize, Deserialize)]
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
+#[peer_message(library, kind = "memberlist.map.announce/1")]
 pub(crate) struct Announce {
     pub(super) name: String,
     /// The id of the sender's copy, as in [`Profile::opening`].
     pub(super) opening: u64,
-}
-
-impl PeerMessage for Announce {
-    const KIND: &'static str = "memberlist.map.announce/1";
-    const IS_LIBRARY: bool = true;
 }
 
 /// Requests one page of the writes that differ between two copies of a map: the requester's copy and the
@@ -107,8 +98,9 @@ impl PeerMessage for Announce {
 ///
 /// The responder has previously described its copy in the `Profile` of its `Greeting`. If the copy no longer
 /// matches that description, the response is `None`.
-#[derive(Message, Serialize, Deserialize)]
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Option<Fetched>")]
+#[peer_message(library, kind = "memberlist.map.fetch/1", lane = Bulk)]
 pub(crate) struct Fetch {
     pub(super) name: String,
     /// The id of the responder's copy of the map, as reported in `Profile::opening`.
@@ -126,12 +118,6 @@ pub(crate) struct Fetch {
     pub(super) max_message: u64,
 }
 
-impl PeerMessage for Fetch {
-    const KIND: &'static str = "memberlist.map.fetch/1";
-    const IS_LIBRARY: bool = true;
-    const LANE: Lane = Lane::Bulk;
-}
-
 /// The response to [`Fetch`] and [`FetchKept`].
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Fetched {
@@ -141,8 +127,9 @@ pub(crate) struct Fetched {
 }
 
 /// A batch of the sender's writes.
-#[derive(Message, Serialize, Deserialize)]
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Receipt")]
+#[peer_message(library, kind = "memberlist.map.push/1")]
 pub(crate) struct Push {
     pub(super) name: String,
     pub(super) from: Instance,
@@ -150,20 +137,11 @@ pub(crate) struct Push {
     pub(super) writes: Vec<Write>,
 }
 
-impl PeerMessage for Push {
-    const KIND: &'static str = "memberlist.map.push/1";
-    const IS_LIBRARY: bool = true;
-}
-
 /// A broadcast of the sender's writes to the maps that have too many holders for a [`Push`] to each.
-#[derive(Message, Serialize, Deserialize)]
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
+#[peer_message(library, kind = "memberlist.writes/1")]
 pub(crate) struct Changes(pub(super) Vec<MapChanges>);
-
-impl PeerMessage for Changes {
-    const KIND: &'static str = "memberlist.writes/1";
-    const IS_LIBRARY: bool = true;
-}
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct MapChanges {
@@ -174,29 +152,21 @@ pub(super) struct MapChanges {
 }
 
 /// Asks a peer to fetch every write that it lacks from the sender's copy of the map.
-#[derive(Message, Serialize, Deserialize)]
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Receipt")]
+#[peer_message(library, kind = "memberlist.map.confirm/1")]
 pub(crate) struct Confirm {
     pub(super) name: String,
     pub(super) from: Instance,
 }
 
-impl PeerMessage for Confirm {
-    const KIND: &'static str = "memberlist.map.confirm/1";
-    const IS_LIBRARY: bool = true;
-}
-
 /// Asks which writes the responder's copy of the map accepts. The response is `None` unless the member has a
 /// synced copy.
-#[derive(Message, Serialize, Deserialize)]
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Option<Limits>")]
+#[peer_message(library, kind = "memberlist.map.limits/1")]
 pub(crate) struct GetLimits {
     pub(super) name: String,
-}
-
-impl PeerMessage for GetLimits {
-    const KIND: &'static str = "memberlist.map.limits/1";
-    const IS_LIBRARY: bool = true;
 }
 
 /// The response to [`GetLimits`].
@@ -218,20 +188,15 @@ pub(super) struct Capacity {
 
 /// Compares two copies of an evicting map, after a greeting. The response is `None` unless the member has an
 /// evicting copy.
-#[derive(Message, Serialize, Deserialize)]
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Option<Compared>")]
+#[peer_message(library, kind = "memberlist.map.compare/1", lane = Bulk)]
 pub(crate) struct Compare {
     pub(super) name: String,
     pub(super) from: Instance,
     /// Writes with an earlier timestamp are left out.
     pub(super) since: u64,
     pub(super) capacity: Capacity,
-}
-
-impl PeerMessage for Compare {
-    const KIND: &'static str = "memberlist.map.compare/1";
-    const IS_LIBRARY: bool = true;
-    const LANE: Lane = Lane::Bulk;
 }
 
 /// The response to [`Compare`].
@@ -245,28 +210,19 @@ pub(crate) struct Compared {
 }
 
 /// A [`Fetch`] that also omits the writes before the cutoffs.
-#[derive(Message, Serialize, Deserialize)]
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Option<Fetched>")]
+#[peer_message(library, kind = "memberlist.map.fetch_kept/1", lane = Bulk)]
 pub(crate) struct FetchKept(pub(super) Fetch, pub(super) Cutoffs);
-
-impl PeerMessage for FetchKept {
-    const KIND: &'static str = "memberlist.map.fetch_kept/1";
-    const IS_LIBRARY: bool = true;
-    const LANE: Lane = Lane::Bulk;
-}
 
 /// Asks for the latest writes to a few keys that the sender may have evicted. The response is `None` unless the
 /// member has a synced copy.
-#[derive(Message, Serialize, Deserialize)]
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Option<Vec<Write>>")]
+#[peer_message(library, kind = "memberlist.map.look_up/1")]
 pub(crate) struct LookUp {
     pub(super) name: String,
     pub(super) keys: Vec<Vec<u8>>,
-}
-
-impl PeerMessage for LookUp {
-    const KIND: &'static str = "memberlist.map.look_up/1";
-    const IS_LIBRARY: bool = true;
 }
 
 /// The response to [`Push`] and [`Confirm`].

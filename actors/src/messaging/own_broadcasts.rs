@@ -172,9 +172,9 @@ impl MessagingContext {
         let inbox = &self.shared.mailboxes.queue;
         let request = ToQueue::Broadcast(Box::new(request));
         if is_limited && gossiped {
-            inbox.command(request)?
+            inbox.command(request)?;
         } else {
-            inbox.push_unbounded(request)?
+            inbox.push_unbounded(request)?;
         }
         Ok(BroadcastSent(Outcome::new(outcome_receiver, &self.core)))
     }

@@ -6,7 +6,6 @@
 
 use actix::Message;
 use actix_memberlist::PeerMessage;
-use actix_memberlist::peer_messages::Lane;
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, VoteRequest, VoteResponse};
 use serde::{Deserialize, Serialize};
 
@@ -15,8 +14,9 @@ use super::types::{self, Types};
 
 /// Raft's AppendEntries request. Every such request is sent in the bulk lane of the link, whatever its size,
 /// so that pipelined requests arrive in order.
-#[derive(Message, Serialize, Deserialize)]
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Result<Appended, String>")]
+#[peer_message(library, kind = "raft.append/1", lane = Bulk)]
 pub struct Append {
     pub(super) to: u64,
     vote: Vote,
@@ -25,12 +25,6 @@ pub struct Append {
     entries: Vec<Entry>,
     /// The last entry that the leader has committed.
     committed: Option<LogId>,
-}
-
-impl PeerMessage for Append {
-    const KIND: &'static str = "raft.append/1";
-    const IS_LIBRARY: bool = true;
-    const LANE: Lane = Lane::Bulk;
 }
 
 impl Append {
@@ -57,15 +51,10 @@ impl Append {
 }
 
 /// An [`Append`] without entries, which shows that the leader is alive.
-#[derive(Message, Serialize, Deserialize)]
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Result<Appended, String>")]
+#[peer_message(library, kind = "raft.heartbeat/1", lane = Urgent)]
 pub struct Heartbeat(pub Append);
-
-impl PeerMessage for Heartbeat {
-    const KIND: &'static str = "raft.heartbeat/1";
-    const IS_LIBRARY: bool = true;
-    const LANE: Lane = Lane::Urgent;
-}
 
 /// The response to an [`Append`].
 #[derive(Serialize, Deserialize)]
@@ -110,9 +99,10 @@ impl Appended {
 }
 
 /// A candidate's request for a vote.
-#[derive(Message, Serialize, Deserialize)]
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Result<Ballot, String>")]
 #[serde(rename = "Canvass")]
+#[peer_message(library, kind = "raft.vote/1", lane = Urgent)]
 pub struct RequestVote {
     pub(super) to: u64,
     /// Whether this is a pre-vote, which only asks if the vote would be granted.
@@ -122,12 +112,6 @@ pub struct RequestVote {
     last: Option<LogId>,
     /// Whether the leader has asked this candidate to take over, with a [`Transfer`].
     is_transfer: bool,
-}
-
-impl PeerMessage for RequestVote {
-    const KIND: &'static str = "raft.vote/1";
-    const IS_LIBRARY: bool = true;
-    const LANE: Lane = Lane::Urgent;
 }
 
 impl RequestVote {
@@ -173,8 +157,9 @@ impl From<Ballot> for VoteResponse<Types> {
 }
 
 /// A leader's request to transfer leadership to `successor` immediately.
-#[derive(Message, Serialize, Deserialize)]
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Result<(), String>")]
+#[peer_message(library, kind = "raft.transfer/1", lane = Urgent)]
 pub(super) struct Transfer {
     pub(super) to: u64,
     pub(super) vote: Vote,
@@ -182,16 +167,11 @@ pub(super) struct Transfer {
     pub(super) last: Option<LogId>,
 }
 
-impl PeerMessage for Transfer {
-    const KIND: &'static str = "raft.transfer/1";
-    const IS_LIBRARY: bool = true;
-    const LANE: Lane = Lane::Urgent;
-}
-
 /// The header of a snapshot upload (Raft's InstallSnapshot request). The response is the follower's current
 /// vote.
-#[derive(Message, Serialize, Deserialize)]
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Result<Vote, String>")]
+#[peer_message(library, kind = "raft.snapshot/1")]
 pub struct Install {
     /// The id of the target voter.
     pub to: u64,
@@ -201,18 +181,8 @@ pub struct Install {
     pub meta: SnapshotMeta,
 }
 
-impl PeerMessage for Install {
-    const KIND: &'static str = "raft.snapshot/1";
-    const IS_LIBRARY: bool = true;
-}
-
 /// Asks a voter with an empty log whether it has seen signs that the group already existed.
-#[derive(Message, Serialize, Deserialize)]
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "bool")]
+#[peer_message(library, kind = "raft.seen/1", lane = Urgent)]
 pub(super) struct HasSeenGroup;
-
-impl PeerMessage for HasSeenGroup {
-    const KIND: &'static str = "raft.seen/1";
-    const IS_LIBRARY: bool = true;
-    const LANE: Lane = Lane::Urgent;
-}

@@ -10,7 +10,8 @@ use super::gcra::{Limit, Nanos};
 use super::table::{Debt, KeyId};
 
 /// Asks the owner of a key's slot to decide and count a request.
-#[derive(Clone, Copy, Serialize, Deserialize)]
+#[derive(Clone, Copy, PeerMessage, Serialize, Deserialize)]
+#[peer_message(library, kind = "services.rate-limit.check/1")]
 pub(super) struct Check {
     pub(super) slot: u16,
     pub(super) key: KeyId,
@@ -41,16 +42,12 @@ impl Message for Check {
     type Result = Checked;
 }
 
-impl PeerMessage for Check {
-    const KIND: &'static str = "services.rate-limit.check/1";
-    const IS_LIBRARY: bool = true;
-}
-
 /// The time after which the receiver no longer handles a [`Transfer`].
 pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Passes debts to the owner of their slots. The result is false if the receiver's limiter is closing.
-#[derive(Serialize, Deserialize)]
+#[derive(PeerMessage, Serialize, Deserialize)]
+#[peer_message(library, kind = "services.rate-limit.transfer/1")]
 pub(super) struct Transfer {
     pub(super) limit: Limit,
     pub(super) slots: Vec<SlotTransfer>,
@@ -76,13 +73,9 @@ impl Message for Transfer {
     type Result = bool;
 }
 
-impl PeerMessage for Transfer {
-    const KIND: &'static str = "services.rate-limit.transfer/1";
-    const IS_LIBRARY: bool = true;
-}
-
 /// Makes a replica forget all that it knows of a key.
-#[derive(Clone, Copy, Serialize, Deserialize)]
+#[derive(Clone, Copy, PeerMessage, Serialize, Deserialize)]
+#[peer_message(library, kind = "services.rate-limit.reset/1")]
 pub(super) struct Reset {
     pub(super) slot: u16,
     pub(super) key: KeyId,
@@ -90,9 +83,4 @@ pub(super) struct Reset {
 
 impl Message for Reset {
     type Result = ();
-}
-
-impl PeerMessage for Reset {
-    const KIND: &'static str = "services.rate-limit.reset/1";
-    const IS_LIBRARY: bool = true;
 }

@@ -49,7 +49,8 @@ pub(super) enum Reply {
     Unconfirmed(String),
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(PeerMessage, Serialize, Deserialize)]
+#[peer_message(library, kind = "memberlist.job-command/1")]
 pub(super) struct JobCommand {
     pub(super) job: String,
     pub(super) command: Json<Command>,
@@ -57,11 +58,6 @@ pub(super) struct JobCommand {
 
 impl Message for JobCommand {
     type Result = Json<Reply>;
-}
-
-impl PeerMessage for JobCommand {
-    const KIND: &'static str = "memberlist.job-command/1";
-    const IS_LIBRARY: bool = true;
 }
 
 /// A command on its way to the job's thread.

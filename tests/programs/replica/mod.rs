@@ -23,6 +23,7 @@ mod entries;
 mod jobs;
 mod journal;
 mod load;
+mod rows;
 mod sessions;
 mod shared_values;
 mod warnings;
@@ -58,6 +59,8 @@ enum Command {
     /// Sends entries to the only peer.
     SendEntries,
     ReadInbox,
+    /// Sends bursts to the only peer, and returns how many messages have arrived in order.
+    SendRows,
     /// Broadcasts an entry, and exits without a reply as soon as that has succeeded.
     BroadcastAndExit,
     Sessions {
@@ -125,6 +128,7 @@ impl Replica {
                 self.node.shutdown().await;
                 std::process::exit(0)
             }
+            Command::SendRows => json!(rows::send(&self.node).await?),
             Command::ReadInbox => json!(self.inbox.sorted()),
             Command::Sessions { action } => self.sessions.execute(&self.node, action).await?,
             Command::Deposit { accounts } => json!(self.accounts.deposit(accounts).await?),
@@ -188,6 +192,7 @@ pub async fn main() -> Result<()> {
     // run.
     let services = Services::start(&node).await?;
     let fenced = groups.as_ref().map(|groups| services.fenced(groups.register.clone()).lease(LEASE));
+    rows::serve(&node)?;
     let replica = Replica {
         shared: SharedValues::open(&node, option("--raft-dir").as_deref().map(Path::new)).await?,
         inbox: Inbox::serve(&node)?,

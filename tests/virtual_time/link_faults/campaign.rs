@@ -125,17 +125,32 @@ impl Campaign {
     }
 
     pub fn check_queue_limits(&self) {
-        for peer in self.world.nodes.iter().flat_map(|node| node.peers()) {
+        let ledger = &mut *self.ledger.borrow_mut();
+        for process in &self.processes {
+            // The messages of `do_send` have no limit.
+            let size = |entry: &Entry| entry.kind.encoded_size(entry.size);
+            let unlimited = ledger
+                .entries
+                .iter()
+                .filter(|entry| entry.from == process.number && entry.route.is_recipient());
             // The reserve is as large as the queue, and an empty queue accepts a message of any size.
-            let status = peer.status();
-            let is_one_message = |entry: &Entry| entry.kind.encoded_size(entry.size) == status.queued_bytes;
-            let has_excess_bytes = status.queued_bytes > 2 * self.config.peer_queue_bytes
-                && !self.ledger.borrow().entries.iter().any(is_one_message);
-            if has_excess_bytes || status.queued > 2 * self.config.peer_queue_depth {
-                self.ledger
-                    .borrow_mut()
-                    .findings
-                    .fail(Check::QueueLimits, || format!("{peer:?}: {status:?}"));
+            let max_count = 2 * self.config.peer_queue_depth + unlimited.clone().count();
+            let unlimited_bytes: usize = unlimited.map(size).sum();
+            let is_one_message = |bytes| {
+                ledger
+                    .entries
+                    .iter()
+                    .any(|entry| (size(entry)..=size(entry) + unlimited_bytes).contains(&bytes))
+            };
+
+            for peer in process.node.peers() {
+                let status = peer.status();
+                let has_excess_bytes = status.queued_bytes
+                    > 2 * self.config.peer_queue_bytes + unlimited_bytes
+                    && !is_one_message(status.queued_bytes);
+                if has_excess_bytes || status.queued > max_count {
+                    ledger.findings.fail(Check::QueueLimits, || format!("{peer:?}: {status:?}"));
+                }
             }
         }
     }

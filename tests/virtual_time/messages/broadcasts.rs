@@ -107,20 +107,6 @@ fn large_broadcast_is_not_delayed_by_crashed_members() {
 }
 
 #[test]
-fn concurrent_large_broadcasts_are_bounded() {
-    with_cluster(10, Config { peer_queue_bytes: 100_000, ..Config::lan() }, 3, async |world| {
-        world.nodes.iter().for_each(|node| drop(listen(node)));
-        let spreads: Vec<_> = (0..5).map(|n| broadcast(&world.nodes[0], vec![n; 40_000])).collect();
-        let mut outcomes = Vec::new();
-        for spread in spreads {
-            outcomes.push(timeout(TIMEOUT, spread).await.expect("no timeout"));
-        }
-        let busy = outcomes.iter().filter(|o| **o == Err(NotSent::Never(Cause::Busy))).count();
-        assert_eq!((busy, outcomes.iter().filter(|o| o.is_ok()).count()), (3, 2), "{outcomes:?}");
-    });
-}
-
-#[test]
 fn broadcast_reaches_each_node_once_and_a_newer_one_replaces_it() {
     with_cluster(2, Config { max_message_size: 4000, ..Config::lan() }, 20, async |world| {
         let mut heard: Vec<_> = world.nodes.iter().map(user_bytes).collect();

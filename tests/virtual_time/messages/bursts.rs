@@ -6,6 +6,7 @@ use actix::Message;
 use actix_memberlist::node_actor::{BroadcastMessage, SendTo};
 use actix_memberlist::{Config, PeerMessage, Select, SendError};
 use bytes::Bytes;
+use memberlist_tests::campaign::spawn;
 use memberlist_tests::log::Log;
 use memberlist_tests::members::with_cluster;
 use memberlist_tests::recorder::{Records, record_slowly};
@@ -120,7 +121,7 @@ fn backlog_of_a_slow_actor_stays_near_its_limit_so_that_a_leave_finishes_it() {
         let rows = serve(&world, 0, ms(10));
         let peers: Vec<_> = (1..=SENDERS).map(|sender| world.peer(sender, 0)).collect();
         for peer in peers.clone() {
-            actix::spawn(async move { while peer.send_wait(&row(0, 100)).await.is_ok() {} });
+            spawn(async move { while peer.send_wait(&row(0, 100)).await.is_ok() {} });
         }
 
         for _ in 0..600 {
@@ -177,6 +178,6 @@ fn backlog_of_a_recipient_is_in_the_gauge_and_is_logged_once_it_exceeds_a_queue(
         let waiting = (60 * 500 - rows.borrow().len()) * 4000;
         let gauge = world.nodes[1].metrics().links_queued_bytes as usize;
         assert!((waiting * 3 / 4..=waiting).contains(&gauge), "{gauge} of {waiting}");
-        assert!(log.with("messages pile up")[0].text.contains(Row::KIND));
+        assert!(log.with("messages pile up")[0].fields.contains(Row::KIND));
     });
 }

@@ -106,16 +106,20 @@ fn leave_delivers_the_backlog_of_every_kind_of_recipient() {
 
 #[test]
 fn leave_reports_the_backlog_that_it_abandons() {
-    with_workers(async |world, log| {
-        let session = Session::start(world, ms(10));
-        send(&session.recipient, 10_000);
-        let report = world.nodes[1].leave(secs(5)).await.unwrap();
+    // After a second, the backlog has moved from the mailbox into the overflow.
+    for (timeout, warning) in [(secs(1), "leaving before remote recipients"), (secs(5), "Recipient was lost")]
+    {
+        with_workers(async |world, log| {
+            let session = Session::start(world, ms(10));
+            send(&session.recipient, 10_000);
+            let report = world.nodes[1].leave(timeout).await.unwrap();
 
-        sleep(secs(100)).await;
-        assert_eq!(session.items.borrow().len() as u64 + report.discarded, 10_000);
-        assert_eq!(undelivered(world), report.discarded);
-        assert_eq!(log.with("leaving before remote recipients").len(), 1);
-    });
+            sleep(secs(100)).await;
+            assert_eq!(session.items.borrow().len() as u64 + report.discarded, 10_000);
+            assert_eq!(undelivered(world), report.discarded);
+            assert_eq!(log.with(warning).len(), 1);
+        });
+    }
 }
 
 #[test]
@@ -145,13 +149,12 @@ fn backlog_for_a_member_without_a_connection_is_dropped_after_the_link_window() 
         sleep(secs(29)).await;
         assert_eq!(undelivered(world), 0);
 
-        // The message that was waiting for capacity gets its own `link_window`.
         sleep(secs(15)).await;
-        assert_eq!(undelivered(world), 49_999);
+        assert_eq!(undelivered(world), 50_000);
 
         send(&session.recipient, 10_000);
         sleep(secs(40)).await;
-        assert_eq!(session.items.borrow().len(), 10_001);
+        assert_eq!(session.items.borrow().len(), 10_000);
     });
 }
 

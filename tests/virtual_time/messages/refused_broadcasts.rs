@@ -31,7 +31,7 @@ enum Member {
 
 const MEMBERS: [Member; 4] = [Member::Takes, Member::IsTooSmall, Member::IsBusy, Member::HasNoHandler];
 
-/// A message count that exceeds a handler's queue capacity.
+/// A number of messages of 2,000 bytes that exceeds the 4 MiB of a busy member's handler.
 const MANY: usize = 3000;
 
 /// Returns the result that the sender should get.
@@ -58,7 +58,8 @@ async fn broadcast(log: Log, number: u64) {
     let mut received = Vec::new();
     for (i, member) in members.iter().enumerate() {
         let max_message_size = if *member == Member::IsTooSmall { small } else { 1 << 20 };
-        let builder = world.builder(i + 1).config(Config { max_message_size, ..Config::lan() });
+        let config = Config { max_message_size, total_queue_bytes: 1024, ..Config::lan() };
+        let builder = world.builder(i + 1).config(config);
         let node = builder.seeds([seed(0)]).start().await.unwrap();
         // A busy handler does not finish its first message in time.
         let (got, handler) =
@@ -74,7 +75,7 @@ async fn broadcast(log: Log, number: u64) {
     for (i, _) in members.iter().enumerate().filter(|(_, member)| **member == Member::IsBusy) {
         let peer = world.peer(0, i + 1);
         for _ in 0..MANY {
-            drop(peer.send(&Blob(Bytes::new())).unwrap());
+            drop(peer.send(&Blob(vec![0; 2000].into())).unwrap());
         }
     }
     sleep(secs(1)).await;

@@ -57,10 +57,10 @@ fn handler_is_stuck_if_it_finishes_nothing_for_the_link_window() {
 }
 
 #[test]
-fn stuck_handler_fails_messages_and_requests_while_its_actor_answers_another_type() {
+fn stuck_handler_fails_messages_and_requests_while_its_actor_answers_the_other_type_of_another_node() {
     with_workers(async |world, _| {
         let peer = world.peer(1, 0);
-        let other_type = peer.clone();
+        let other_type = world.peer(2, 0);
         let healthy = spawn(async move {
             for _ in 0..60 {
                 assert_eq!(other_type.ask(&Item(0), secs(1)).await, Ok(()));

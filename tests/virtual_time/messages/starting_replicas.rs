@@ -9,6 +9,7 @@ use actix_memberlist::{
 };
 use actix_memberlist_services::Services;
 use futures_util::StreamExt;
+use memberlist_tests::campaign::spawn;
 use memberlist_tests::members::with_cluster;
 use memberlist_tests::recorder::{Records, record};
 use memberlist_tests::{World, addr, ms, secs};
@@ -49,13 +50,13 @@ impl Handler<Greet> for Host {
 fn start_with(world: &World, startup: impl AsyncFnOnce(Cluster) + 'static) -> Peer {
     let node = world.nodes[1].clone();
     let shutdown = GracefulShutdown::manual(&node);
-    actix::spawn(async move {
+    spawn(async move {
         let startup = async {
             startup(node).await;
             Ok::<_, ShutdownError>(())
         };
         shutdown.startup(startup).await.unwrap();
-        pending::<()>().await;
+        shutdown.run(pending()).await.unwrap();
     });
     world.peer(0, 1)
 }

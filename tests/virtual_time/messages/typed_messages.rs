@@ -203,14 +203,14 @@ fn messages_without_a_handler_or_unreadable_ones_are_counted() {
 #[test]
 #[cfg_attr(not(feature = "full"), ignore = "slow without optimization")]
 fn slow_handler_loses_only_its_own_excess_messages() {
-    with_cluster(3, Config::lan(), 3, async |world| {
+    with_cluster(3, Config { total_queue_bytes: 400_000, ..Config::lan() }, 3, async |world| {
         let (slow, sleeper) = ear(TIMEOUT);
         world.nodes[1].serve::<Set>(sleeper.recipient()).expect("the node is running").detach();
         let quick = serve(&world.nodes[2]);
         let (other, clearer) = ear(Duration::ZERO);
         world.nodes[1].serve::<Clear>(clearer.recipient()).expect("the node is running").detach();
         let mut refused = 0;
-        for _ in 0..10 {
+        for _ in 0..40 {
             let message = set("large", 1000);
             let spreads =
                 (0..200).map(|_| world.nodes[0].broadcast(&message).expect("the queue has capacity"));
@@ -221,12 +221,12 @@ fn slow_handler_loses_only_its_own_excess_messages() {
             }
             spread(&world, &Clear).await;
         }
-        assert_eq!((quick.borrow().sets.len(), other.borrow().clears), (2000, 10));
+        assert_eq!((quick.borrow().sets.len(), other.borrow().clears), (8000, 40));
         let (busy, done) = (dropped(&world.nodes[1], "handler_busy"), slow.borrow().sets.len() as u64);
         assert!(done < 10, "the handler is slow");
         assert_eq!(refused, busy, "every refusal is reported to the sender");
-        // A handler holds 1,024 unfinished messages. The last handled message may free its place too late.
-        assert!((0..=1).contains(&(busy + 1024 + done - 2000)), "{busy} refused, {done} done");
+        // A handler holds 4 MiB and 4.5 times `total_queue_bytes`, and each message has slightly over 1,000 bytes.
+        assert!((5850..6000).contains(&(8000 - busy - done)), "{busy} refused, {done} done");
         for node in &world.nodes {
             assert_eq!((node.view().alive_count(), node.health()), (3, 0));
             assert_eq!(node.metrics().messages_received["suspect"], 0);

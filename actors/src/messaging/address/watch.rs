@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use actix::Message;
+use actix_memberlist_derive::PeerMessage;
 use memberlist_protocol::internal::{SortedMap, lock};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -15,7 +16,6 @@ use tokio::time::sleep;
 use crate::context::actor_messages::ToDelegates;
 use crate::messaging::address_tables::ExposedActors;
 use crate::messaging::peer::Peer;
-use crate::public_types::peer_message::{Lane, PeerMessage};
 use crate::public_types::{AskError, Cause, NotSent, SendError};
 use crate::runtime::{Restarts, after};
 
@@ -31,16 +31,11 @@ const MAX_POLLED: usize = 4096;
 const BYTES_PER_ADDRESS: usize = 10;
 
 /// A poll with a list of handler numbers. The response lists the numbers whose addresses have ended.
-#[derive(Message, Serialize, Deserialize)]
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Vec<u64>")]
+// A cancellation must not wait behind the messages of the work that it cancels.
+#[peer_message(library, kind = "memberlist.ended/1", lane = Urgent)]
 pub(crate) struct FindEnded(Vec<u64>);
-
-impl PeerMessage for FindEnded {
-    const KIND: &'static str = "memberlist.ended/1";
-    const IS_LIBRARY: bool = true;
-    // A cancellation must not wait behind the messages of the work that it cancels.
-    const LANE: Lane = Lane::Urgent;
-}
 
 impl FindEnded {
     pub(crate) fn respond(self, exposed: &ExposedActors) -> Vec<u64> {

@@ -6,22 +6,18 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use actix::Message;
+use actix_memberlist_derive::PeerMessage;
 use memberlist_protocol::wire::message::Receipt;
 use serde::{Deserialize, Serialize};
 
 use crate::messaging::handlers::IncomingMessage;
 use crate::messaging::responses::HandlerResult;
-use crate::public_types::peer_message::PeerMessage;
 use crate::runtime::Core;
 
-#[derive(Message, Serialize, Deserialize)]
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "bool")]
+#[peer_message(library, kind = "memberlist.established/1")]
 pub(crate) struct IsEstablished;
-
-impl PeerMessage for IsEstablished {
-    const KIND: &'static str = "memberlist.established/1";
-    const IS_LIBRARY: bool = true;
-}
 
 pub(super) fn respond(core: &Core, request: &mut IncomingMessage<'_>) -> Receipt {
     if let Some(responder) = request.responder.take() {

@@ -22,7 +22,6 @@ use crate::messaging::channel::{MessageSlot, PendingMessage, poll_message};
 use crate::public_types::handler_span::HandlerSpan;
 use crate::public_types::peer_message::PeerMessage;
 use crate::runtime::now;
-use crate::supervisor::catch;
 
 /// Maximum number of one-way messages that are taken out of a blocked mailbox, in order to reach the expired requests
 /// behind them.
@@ -178,7 +177,7 @@ impl<M: PeerMessage, F: Forward<M>> Mailbox<M, F> {
                 // A one-way message stays buffered, however old it is.
                 if newest.responder.is_some() {
                     self.target.expired();
-                    let _ = catch(|| self.buffered.pop_back().map(drop));
+                    self.buffered.pop_back();
                 }
             }
             if self.buffered.len() >= MAX_BUFFERED || !self.read_one(cx) {
@@ -214,19 +213,16 @@ impl<M: PeerMessage, F: Forward<M>> AnyMailbox for Mailbox<M, F> {
 
     fn forward_oldest(&mut self) {
         let Some(pending) = self.buffered.pop_front() else { return };
-        // The message's `Drop` may panic, and this may be the thread of an unrelated caller.
-        let forwarded = catch(|| {
-            if pending.is_abandoned() {
-                return None;
-            }
-            let PendingMessage { message, responder, stamp, .. } = pending;
-            let forwarded = Forwarded { msg: message, responder, sent_at: stamp.sent_at };
-            stamp.span.in_scope(|| self.target.forward(forwarded))
-        });
+        if pending.is_abandoned() {
+            return;
+        }
+        let PendingMessage { message, responder, stamp, .. } = pending;
+        let forwarded = Forwarded { msg: message, responder, sent_at: stamp.sent_at };
+        let backlog_end = stamp.span.in_scope(|| self.target.forward(forwarded));
 
         if let Some(backlog) = &mut self.backlog {
             backlog.spilled += 1;
-        } else if let Ok(Some(end)) = forwarded {
+        } else if let Some(end) = backlog_end {
             let spill_delay = FIRST_SPILL_DELAY;
             self.backlog = Some(Backlog {
                 end,
@@ -258,7 +254,7 @@ impl<M: PeerMessage, F: Forward<M>> AnyMailbox for Mailbox<M, F> {
     fn discard(&mut self, latest: u64, cx: &mut Context<'_>) -> usize {
         let mut count = 0;
         while self.poll_oldest(cx).is_some_and(|number| number <= latest) {
-            let _ = catch(|| self.buffered.pop_front().map(drop));
+            self.buffered.pop_front();
             count += 1;
         }
         count

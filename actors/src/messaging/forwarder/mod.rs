@@ -6,24 +6,24 @@
 //! first forwards the earlier messages itself.
 
 use std::any::{Any, TypeId};
-use std::cell::Cell;
 use std::ops::ControlFlow;
+use std::panic::resume_unwind;
 use std::pin::pin;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, TryLockError};
-use std::task::{Context, Wake, Waker};
+use std::task::Context;
 use std::time::{Duration, Instant};
 
 use actix::{Addr, Recipient, WeakRecipient};
 use memberlist_protocol::internal::{SortedMap, lock};
 use memberlist_protocol::membership::NodeId;
-use tokio::sync::Notify;
 use tokio::task::yield_now;
 use tokio::time::timeout_at;
 
 use self::mailbox::{AnyMailbox, Mailbox, latest_sent};
 pub use self::mailbox::{Forward, Forwarded, Waiting};
+use self::merge::{Forwarder, IS_FORWARDING, MailboxKey};
 use crate::context::NodeShared;
 use crate::context::actor_messages::ToDelegates;
 use crate::public_types::Stopped;
@@ -31,20 +31,13 @@ use crate::public_types::peer_message::PeerMessage;
 use crate::runtime::{Restarts, after};
 
 mod mailbox;
+mod merge;
 
 /// The capacity of a mailbox. `Recipient::do_send` ignores this limit.
 const MAILBOX_CAPACITY: usize = 1024;
 
-/// The number of messages to forward before yielding to other tasks, as in actix's mailbox.
-const MAX_MESSAGES_PER_TURN: usize = 256;
-
 /// The time after which the task tries again if another thread has locked the mailboxes.
 const BUSY_RETRY_DELAY: Duration = Duration::from_millis(1);
-
-thread_local! {
-    /// Whether this thread has locked the mailboxes of a forwarder. Its calls must then forward nothing themselves.
-    static IS_FORWARDING: Cell<bool> = const { Cell::new(false) };
-}
 
 /// The receivers of a `Recipient`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,11 +47,6 @@ pub enum Destination {
     /// The actors that are registered under this name.
     Name(Box<str>),
 }
-
-/// The message type of a mailbox, and its [`Forward::settings`].
-type MailboxKey = (TypeId, String);
-
-type KeyedMailbox = (MailboxKey, Box<dyn AnyMailbox>);
 
 /// The forwarders of a node.
 #[derive(Default)]
@@ -102,7 +90,7 @@ impl Forwarders {
 
         let (sender, receiver) = actix::dev::channel::channel(MAILBOX_CAPACITY);
         lock(&forwarder.added).push((key.clone(), Box::new(Mailbox::new(receiver, target))));
-        forwarder.wakeup.wake_by_ref();
+        forwarder.wakeup.0.notify_one();
 
         let recipient = Addr::new(sender).recipient();
         handle.recipients.insert(key, Box::new(recipient.downgrade()));
@@ -126,14 +114,10 @@ impl Forwarders {
         let forwarder = lock(&self.by_destination).get(destination).map(|handle| handle.forwarder.clone());
         let Some(forwarder) = forwarder else { return };
 
-        let own_number = latest_sent() + 1;
-        forwarder.turn(&mut lock(&forwarder.mailboxes), |mut turn| {
-            while let Some((index, _)) = turn.first_before(own_number, kind) {
-                turn.mailboxes[index].1.forward_oldest();
-                // A backlog may have begun, which the task must watch.
-                turn.cx.waker().wake_by_ref();
-            }
-        });
+        // A panic belongs to one of the earlier messages, and must neither reach this caller nor stop the others.
+        let latest = latest_sent();
+        let mut mailboxes = lock(&forwarder.mailboxes);
+        while forwarder.turn(&mut mailboxes, |turn| turn.forward_before_call(latest, kind)).is_err() {}
     }
 
     /// Returns a function that tells whether a message that has been sent by now is still in a `Recipient`.
@@ -156,96 +140,10 @@ impl Forwarders {
     fn count_mailboxes(&self, count: impl Fn(&mut dyn AnyMailbox, &mut Context<'_>) -> usize) -> usize {
         let forwarders: Vec<_> =
             lock(&self.by_destination).values().map(|handle| handle.forwarder.clone()).collect();
-        let mut total = 0;
-        for forwarder in forwarders {
-            forwarder.turn(&mut lock(&forwarder.mailboxes), |Turn { mailboxes, mut cx }| {
-                total +=
-                    mailboxes.iter_mut().map(|(_, mailbox)| count(&mut **mailbox, &mut cx)).sum::<usize>();
-            });
-        }
-        total
-    }
-}
-
-/// The mailboxes of one destination.
-#[derive(Default)]
-struct Forwarder {
-    mailboxes: Mutex<Vec<KeyedMailbox>>,
-    /// The new mailboxes. They have their own lock, because `mailboxes` stays locked while application code runs.
-    added: Mutex<Vec<KeyedMailbox>>,
-    wakeup: Arc<Wakeup>,
-}
-
-/// Wakes a forwarder's task, whichever thread has polled its mailboxes.
-#[derive(Default)]
-struct Wakeup(Notify);
-
-impl Wake for Wakeup {
-    fn wake(self: Arc<Self>) {
-        self.0.notify_one();
-    }
-}
-
-impl Forwarder {
-    fn turn<R>(&self, mailboxes: &mut Vec<KeyedMailbox>, work: impl FnOnce(Turn<'_>) -> R) -> R {
-        mailboxes.append(&mut lock(&self.added));
-        let waker = Waker::from(self.wakeup.clone());
-
-        IS_FORWARDING.set(true);
-        let result = work(Turn { mailboxes, cx: Context::from_waker(&waker) });
-        IS_FORWARDING.set(false);
-        result
-    }
-}
-
-/// The access of one thread to a forwarder's mailboxes.
-struct Turn<'a> {
-    mailboxes: &'a mut Vec<KeyedMailbox>,
-    cx: Context<'a>,
-}
-
-impl Turn<'_> {
-    /// Returns the index of the mailbox with the oldest of the selected messages, and the number of that message.
-    fn oldest(&mut self, selects: impl Fn(&dyn AnyMailbox, u64) -> bool) -> Option<(usize, u64)> {
-        let candidates = self.mailboxes.iter_mut().enumerate().filter_map(|(index, (_, mailbox))| {
-            let number = mailbox.poll_oldest(&mut self.cx)?;
-            (selects(&**mailbox, number) && mailbox.is_ready()).then_some((index, number))
-        });
-        candidates.min_by_key(|(_, number)| *number)
-    }
-
-    /// Returns the first of the messages that must be queued before the message with this `number` and `kind`.
-    fn first_before(&mut self, number: u64, kind: &'static str) -> Option<(usize, u64)> {
-        let earlier = self.oldest(|mailbox, other| other < number && mailbox.may_share_actor(kind))?;
-        Some(self.first_needed_by(earlier))
-    }
-
-    /// Returns the first message that must be queued so that the oldest message of a mailbox can be.
-    fn first_needed_by(&mut self, (index, number): (usize, u64)) -> (usize, u64) {
-        self.first_before(number, self.mailboxes[index].1.kind()).unwrap_or((index, number))
-    }
-
-    /// Forwards a limited number of the messages up to `latest`. Returns the time at which a mailbox next has work.
-    fn forward_batch(&mut self, latest: u64) -> Option<Instant> {
-        self.maintain();
-        for _ in 0..MAX_MESSAGES_PER_TURN {
-            let Some(oldest) = self.oldest(|mailbox, number| !mailbox.keeps(number)) else { break };
-            if oldest.1 > latest {
-                break;
-            }
-            let (index, _) = self.first_needed_by(oldest);
-            self.mailboxes[index].1.forward_oldest();
-        }
-
-        let due = self.maintain();
-        if self.oldest(|mailbox, number| !mailbox.keeps(number)).is_some() {
-            self.cx.waker().wake_by_ref();
-        }
-        due
-    }
-
-    fn maintain(&mut self) -> Option<Instant> {
-        self.mailboxes.iter_mut().filter_map(|(_, mailbox)| mailbox.maintain(&mut self.cx)).min()
+        let count_one = |forwarder: &Arc<Forwarder>| {
+            forwarder.turn(&mut lock(&forwarder.mailboxes), |turn| turn.sum(&count))
+        };
+        forwarders.iter().flat_map(count_one).sum()
     }
 }
 
@@ -287,7 +185,8 @@ impl Task {
             // A direct call is forwarding, which may take long.
             Err(TryLockError::WouldBlock) => return ControlFlow::Continue(Some(after(BUSY_RETRY_DELAY))),
         };
-        let due = self.forwarder.turn(&mut mailboxes, |mut turn| turn.forward_batch(latest));
+        let due = self.forwarder.turn(&mut mailboxes, |turn| turn.forward_batch(latest));
+        let due = due.unwrap_or_else(|panic| resume_unwind(Box::new(panic)));
         if !mailboxes.iter().any(|(_, mailbox)| mailbox.is_finished()) {
             return ControlFlow::Continue(due);
         }

@@ -14,6 +14,7 @@ mod agents;
 mod backups;
 mod kept_states;
 mod keyed_actors;
+mod order;
 mod raft;
 mod registers;
 mod registries;

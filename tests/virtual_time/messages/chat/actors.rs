@@ -7,7 +7,7 @@ use actix_memberlist::{Address, Exposed};
 use actix_memberlist_services::prelude::*;
 use serde::{Deserialize, Serialize};
 
-/// One enum keeps the messages of a session in order, and needs only one registration.
+/// With one enum, a session needs only one registration.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(json)]

@@ -66,7 +66,8 @@ pub(super) struct PeerActors {
 
 impl PeerActors {
     pub(super) fn new(core: &Core, peer: &NodeId) -> Self {
-        let can_ask = core.config.wire.has_links() && !core.runs_baseline(Some(peer));
+        let is_loopback = core.view.borrow().local().id == *peer;
+        let can_ask = is_loopback || core.config.wire.has_links() && !core.runs_baseline(Some(peer));
         Self { can_ask, is_starting: is_starting(core, peer), ..Self::default() }
     }
 

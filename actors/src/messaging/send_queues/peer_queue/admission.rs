@@ -114,8 +114,7 @@ impl Link {
         outbound.place = Place::Overflow;
 
         // The link counts as one handler, so that a stuck peer leaves a reserve to the others.
-        let (count, bytes) = state.lines.overflow;
-        let of_link = bytes + count * ENTRY_BYTES;
+        let of_link = state.lines.overflow.bytes + state.lines.overflow.count * ENTRY_BYTES;
         let usage = Usage { total: 0, of_kind: of_link, of_handler: of_link };
         let growth = outbound.report.overflow_bytes(outbound.bytes.len());
         self.budgets.overflow(outbound.when_full).try_reserve(growth, usage, WhenFull::Fail)
@@ -158,8 +157,7 @@ impl LinkState {
     #[inline]
     pub(super) fn queued(&self) -> (usize, usize) {
         let (count, bytes) = self.queue.held();
-        let (held_count, held_bytes) = self.lines.held;
-        (count + held_count, bytes + held_bytes)
+        (count + self.lines.held.count, bytes + self.lines.held.bytes)
     }
 
     /// Returns whether a message may leave the overflow, while its handler has `in_flight` messages in the lanes.
@@ -172,7 +170,7 @@ impl LinkState {
             count += self.requests.len();
         }
         let allowed = |limit: usize| if in_flight == 0 { limit + limit / 4 } else { limit / 2 };
-        count < allowed(self.max_queued.0) && bytes < allowed(self.max_queued.1)
+        count < allowed(self.max_queued.count) && bytes < allowed(self.max_queued.bytes)
     }
 
     /// Returns the number of requests without a response, whether or not they have been sent.

@@ -36,15 +36,33 @@ const FIRST_WINDOW: usize = 64;
 /// A handler that needs this long to end a pause is so slow that its window starts again.
 const SLOW_PAUSE: Duration = Duration::from_millis(100);
 
+/// A number of messages, and their size.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Amount {
+    pub(super) count: usize,
+    pub(super) bytes: usize,
+}
+
+impl Amount {
+    fn add(&mut self, message: &OutboundMessage) {
+        self.count += 1;
+        self.bytes += message.bytes.len();
+    }
+
+    fn subtract(&mut self, message: &OutboundMessage) {
+        self.count -= 1;
+        self.bytes -= message.bytes.len();
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Lines {
     by_handler: SortedMap<HandlerName<'static>, Line>,
     /// The actors whose new messages must be held, because earlier ones are held or use the bulk connection.
     busy: ActorSet,
-    /// The number and the size of the held messages, excluding the overflow.
-    pub(super) held: (usize, usize),
-    /// The number and the size of the messages in the overflow.
-    pub(super) overflow: (usize, usize),
+    /// The held messages, excluding the overflow.
+    pub(super) held: Amount,
+    pub(super) overflow: Amount,
     /// The most acknowledgements that a line has counted. A new line continues from there.
     pub(super) acknowledged: usize,
     /// Whether a line waits for the acknowledgements of other handlers.
@@ -58,8 +76,8 @@ struct Line {
     /// `Actor` or `Handler`.
     order: Order,
     actor: Actor,
-    /// The number and the size of the held messages that overflow.
-    overflow: (usize, usize),
+    /// The held messages that overflow.
+    overflow: Amount,
     /// The number of messages that [block the main connection](OutboundMessage::blocks_main).
     on_bulk: usize,
     /// The position of the latest large message.
@@ -79,7 +97,7 @@ impl Line {
 
     /// Returns the number of messages in the lanes, given all messages in the handler's share.
     fn in_flight(&self, share: usize) -> usize {
-        share + self.overflow.0 - self.held.len()
+        share + self.overflow.count - self.held.len()
     }
 }
 
@@ -100,11 +118,11 @@ impl Lines {
     }
 
     pub(super) fn holds_any(&self) -> bool {
-        self.held.0 + self.overflow.0 > 0
+        self.held.count + self.overflow.count > 0
     }
 
     pub(super) fn overflow_bytes(&self, handler: HandlerName<'static>) -> Option<usize> {
-        let (count, bytes) = self.by_handler.get(&handler)?.overflow;
+        let Amount { count, bytes } = self.by_handler.get(&handler)?.overflow;
         (count > 0).then_some(bytes)
     }
 
@@ -152,7 +170,7 @@ impl Lines {
             held: VecDeque::new(),
             order: if message.order.spans_handlers() { Order::Actor } else { Order::Handler },
             actor: Actor::Unknown,
-            overflow: (0, 0),
+            overflow: Amount::default(),
             on_bulk: 0,
             last_large: 0,
             acknowledged: self.acknowledged,
@@ -160,10 +178,10 @@ impl Lines {
         });
 
         if message.place == Place::Overflow {
-            add(&mut line.overflow, message);
-            add(&mut self.overflow, message);
+            line.overflow.add(message);
+            self.overflow.add(message);
         } else {
-            add(&mut self.held, message);
+            self.held.add(message);
         }
         if is_large(lane, message) {
             line.last_large = line.last_large.max(message.position);
@@ -278,12 +296,12 @@ impl LinkState {
     /// Updates the counts for a message that has been taken from its line.
     fn stop_holding(&mut self, message: &mut OutboundMessage) {
         if message.place != Place::Overflow {
-            return subtract(&mut self.lines.held, message);
+            return self.lines.held.subtract(message);
         }
         if let Some(line) = self.lines.by_handler.get_mut(&message.kind.handler()) {
-            subtract(&mut line.overflow, message);
+            line.overflow.subtract(message);
         }
-        subtract(&mut self.lines.overflow, message);
+        self.lines.overflow.subtract(message);
         message.place = Place::MovedUp;
         self.add_to_share(message);
     }
@@ -392,14 +410,4 @@ impl LinkState {
 #[inline]
 fn is_large(lane: Lane, message: &OutboundMessage) -> bool {
     lane == Lane::Bulk && message.order != Order::Connection
-}
-
-fn add((count, bytes): &mut (usize, usize), message: &OutboundMessage) {
-    *count += 1;
-    *bytes += message.bytes.len();
-}
-
-fn subtract((count, bytes): &mut (usize, usize), message: &OutboundMessage) {
-    *count -= 1;
-    *bytes -= message.bytes.len();
 }

@@ -47,7 +47,7 @@ mod pending;
 mod requests;
 
 use actors::PeerActors;
-use lines::Lines;
+use lines::{Amount, Lines};
 use pauses::{Pause, RecentResumes};
 use requests::{PendingRequest, PendingRequests, end_message, fail_requests};
 
@@ -120,7 +120,7 @@ struct LinkState {
     /// How much of `queue` and `lines` each of the peer's handlers uses.
     shares: Shares,
     /// The settings `peer_queue_depth` and `peer_queue_bytes`.
-    max_queued: (usize, usize),
+    max_queued: Amount,
     /// The position of the latest message.
     last_position: u64,
     /// The requests that have been sent, and wait for their responses.
@@ -289,7 +289,7 @@ impl Link {
             lines: Lines::default(),
             actors: PeerActors::new(core, &peer),
             shares: Shares::default(),
-            max_queued: (core.config.peer_queue_depth, core.config.peer_queue_bytes),
+            max_queued: Amount { count: core.config.peer_queue_depth, bytes: core.config.peer_queue_bytes },
             last_position: 0,
             requests: PendingRequests::default(),
             unsent_requests: 0,
@@ -394,10 +394,10 @@ impl Link {
     pub(crate) fn status(&self) -> LinkStatus {
         let state = self.lock();
         let (count, bytes) = state.queued();
-        let (overflow_count, overflow_bytes) = state.lines.overflow;
+        let overflow = state.lines.overflow;
         LinkStatus {
-            queued: count + overflow_count,
-            queued_bytes: bytes + overflow_bytes,
+            queued: count + overflow.count,
+            queued_bytes: bytes + overflow.bytes,
             ..state.status.clone()
         }
     }
@@ -600,7 +600,7 @@ impl Link {
         self.update(core, |state, ended| {
             state.remove_abandoned_requests();
             state.actors.limit_answers();
-            if state.queued().0 == 0 {
+            if state.is_idle(Carrier::Main) {
                 // The next burst may go to a slower handler.
                 state.lines.acknowledged = 0;
             }

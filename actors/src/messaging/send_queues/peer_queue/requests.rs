@@ -78,7 +78,7 @@ impl Link {
         // Senders wait only at the limit, so check it before the removal lowers the count.
         let may_have_waiters = state.is_at_request_limit(core);
         let request = state.requests.remove(request_id);
-        if may_have_waiters && state.lines.overflow.0 > 0 {
+        if may_have_waiters && state.lines.overflow.count > 0 {
             state.lines.must_release = true;
             self.advance(&mut state);
         }
