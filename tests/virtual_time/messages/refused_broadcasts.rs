@@ -31,7 +31,7 @@ enum Member {
 
 const MEMBERS: [Member; 4] = [Member::Takes, Member::IsTooSmall, Member::IsBusy, Member::HasNoHandler];
 
-/// A number of messages of 2,000 bytes that exceeds the 4 MiB of a busy member's handler.
+/// A number of messages of 5,000 bytes that exceeds the 4 MiB of a busy member's handler.
 const MANY: usize = 3000;
 
 /// Returns the result that the sender should get.
@@ -75,7 +75,7 @@ async fn broadcast(log: Log, number: u64) {
     for (i, _) in members.iter().enumerate().filter(|(_, member)| **member == Member::IsBusy) {
         let peer = world.peer(0, i + 1);
         for _ in 0..MANY {
-            drop(peer.send(&Blob(vec![0; 2000].into())).unwrap());
+            drop(peer.send(&Blob(vec![0; 5000].into())).unwrap());
         }
     }
     sleep(secs(1)).await;

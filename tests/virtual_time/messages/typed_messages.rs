@@ -204,7 +204,7 @@ fn messages_without_a_handler_or_unreadable_ones_are_counted() {
 #[cfg_attr(not(feature = "full"), ignore = "slow without optimization")]
 fn slow_handler_loses_only_its_own_excess_messages() {
     with_cluster(3, Config { total_queue_bytes: 400_000, ..Config::lan() }, 3, async |world| {
-        let (slow, sleeper) = ear(TIMEOUT);
+        let (slow, sleeper) = ear(10 * TIMEOUT);
         world.nodes[1].serve::<Set>(sleeper.recipient()).expect("the node is running").detach();
         let quick = serve(&world.nodes[2]);
         let (other, clearer) = ear(Duration::ZERO);
