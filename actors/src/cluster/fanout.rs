@@ -1,13 +1,14 @@
 //! Sends a message or a request to several peers, using each peer's own link.
 
 use std::collections::BTreeSet;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_core::Stream;
+use futures_util::FutureExt;
 use memberlist_protocol::membership::{NodeId, View};
 
 use crate::cluster::Cluster;
@@ -78,7 +79,7 @@ impl Cluster {
     ///
     /// The stream does not wait for [unreachable](crate::View::is_unreachable) members. A member that is
     /// already unreachable is skipped, and yields `NotSent::Never(Cause::Unreachable)`. A member that becomes
-    /// unreachable later yields `NotSent::Unknown(Cause::Unreachable)` as soon as this node detects that.
+    /// unreachable later yields that cause as soon as this node detects it, as `Unknown` if the request has been sent.
     #[doc(alias = "scatter_gather", alias = "query")]
     pub fn ask_all<M: PeerMessage>(
         &self,
@@ -119,9 +120,10 @@ pub(super) fn ask_each<M: PeerMessage>(
     let encoded = peer_message::encode(msg);
     let send_request = |peer: Peer| -> AwaitedResponse<'static, _> {
         // Each deploy would otherwise slow every query, and starting replicas that ask each other would all wait.
-        let peer = peer.into_impatient();
-        let response = peer.request_if_reachable::<M>(encoded.clone(), within);
-        (peer.id().clone(), Box::pin(response))
+        (
+            peer.id().clone(),
+            Box::pin(peer.into_impatient().request_if_reachable::<M>(encoded.clone(), within)),
+        )
     };
     Responses { pending: peers.into_iter().map(send_request).collect() }
 }
@@ -130,28 +132,31 @@ impl Peer {
     /// Sends a [`request`](Peer::request) that fails as soon as the member is unreachable. Nothing is sent if
     /// the member is already unreachable.
     fn request_if_reachable<M: PeerMessage>(
-        &self,
+        self,
         encoded: Result<Bytes, SendError>,
         within: Duration,
     ) -> impl Future<Output = Result<M::Result, AskError>> + Send + use<M> {
         let mut view = self.node.core.view.follow();
-        let name = self.id().shared_name().clone();
 
         // `request` queues the message during this call. The returned future only waits for the response.
-        let is_reachable = !view.borrow().is_unreachable(&name);
+        let is_reachable = !view.borrow().is_unreachable(self.name());
         let response = if is_reachable { Some(self.request::<M>(encoded, within)) } else { None };
 
         async move {
             let Some(response) = response else {
                 return Err(AskError::NotSent(NotSent::Never(Cause::Unreachable)));
             };
+            let mut response = pin!(response);
             tokio::select! {
                 biased;
-                response = response => response,
-                Ok(()) = view.until(|view| view.is_unreachable(&name)) => {
-                    Err(AskError::NotSent(NotSent::Unknown(Cause::Unreachable)))
-                }
+                response = &mut response => return response,
+                Ok(()) = view.until(|view| view.is_unreachable(self.name())) => {}
             }
+
+            if let Some(link) = self.node.links.get(self.id()) {
+                link.fail_impatient_requests(&self.node.core);
+            }
+            response.now_or_never().unwrap_or(Err(AskError::NotSent(NotSent::Unknown(Cause::Unreachable))))
         }
     }
 }

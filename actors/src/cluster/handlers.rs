@@ -36,6 +36,7 @@ impl Cluster {
     ///   turn, the backlog fails as stuck. Use another [`Lane`](crate::peer_messages::Lane) for such a type.
     /// - Urgent and bulk types keep their order only within the type. Casts, broadcasts and responses have none.
     /// - A `Recipient` keeps its order only with the calls to the same peer, address or name.
+    /// - If a type moves to another actor, its peers need a round trip to learn of the new order.
     /// - [`SendTo`](crate::node_actor::SendTo) counts as sent when the `Node` actor handles it.
     ///
     /// # Starting replicas

@@ -49,7 +49,7 @@ pub async fn ask_until<M: PeerMessage>(
     deadline: tokio::time::Instant,
 ) -> Result<M::Result, AskError> {
     let response = peer.begin_ask(msg, deadline).map_err(AskError::Send)?;
-    peer.node.response::<M>(response, deadline).await
+    peer.response::<M>(response, deadline).await
 }
 
 /// Works like [`Peer::send`], for `bytes` that are an encoded `M`. The caller can thus encode once for several peers.

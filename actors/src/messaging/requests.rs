@@ -21,18 +21,14 @@ use crate::messaging::message_bytes::MessageBytes;
 use crate::messaging::outcome::lost;
 use crate::messaging::send_queues::delivery::DeliveryReport;
 use crate::messaging::send_queues::waiters::RETRY_INTERVAL;
-use crate::messaging::send_queues::{Link, MessageKind, Order, OutboundMessage, WhenFull};
+use crate::messaging::send_queues::{MessageKind, Order, OutboundMessage, WhenFull};
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::{self, PeerMessage};
 use crate::public_types::{AskError, NotSent, SendError};
 use crate::runtime::{Core, after};
 
 /// The pending response to a request.
-pub(crate) struct Response {
-    receiver: oneshot::Receiver<Result<MessageBytes, AskError>>,
-    link: Arc<Link>,
-    handler_number: u64,
-}
+pub(crate) type Response = oneshot::Receiver<Result<MessageBytes, AskError>>;
 
 /// How a handle sends its messages.
 #[derive(Clone, Copy)]
@@ -73,7 +69,7 @@ impl MessagingContext {
         let response = self
             .queue_request::<M>(peer, SendMode::DEFAULT, request.into(), deadline, None)
             .map_err(AskError::Send)?;
-        self.response::<M>(response, deadline).await
+        self.response::<M>(peer, 0, response, deadline).await
     }
 
     /// Queues an encoded request. Pass the result to [`response`](Self::response).
@@ -92,37 +88,48 @@ impl MessagingContext {
             self.forwarders.forward_earlier(M::KIND, || Destination::Handler(peer.clone(), handler_number));
         }
 
-        let (responder, receiver) = oneshot::channel();
+        let (responder, response) = oneshot::channel();
         let kind = MessageKind::Ask(handler, deadline.into_std());
-        let mut request = OutboundMessage::new(kind, bytes, DeliveryReport::Ask(Some(responder)));
-        request.trace = trace.map(Box::new);
-        request.find_type = Some(MessageType::of::<M>);
-        request.when_full = when_full;
-        request.order = if M::IS_LIBRARY { Order::Connection } else { order };
+        let request = OutboundMessage {
+            trace: trace.map(Box::new),
+            find_type: Some(MessageType::of::<M>),
+            when_full,
+            order: if M::IS_LIBRARY { Order::Connection } else { order },
+            ..OutboundMessage::new(kind, bytes, DeliveryReport::Ask(Some(responder)))
+        };
         link.send(&self.core, lane, request).map_err(|(error, _report)| error)?;
-        Ok(Response { receiver, link, handler_number })
+        Ok(response)
     }
 
-    /// Waits for the response to a queued request, and decodes it.
+    /// Waits for the response to a request that is queued for the handler `number` of `peer`, and decodes it.
     pub(crate) async fn response<M: PeerMessage>(
         &self,
+        peer: &NodeId,
+        number: u64,
         mut response: Response,
         deadline: Instant,
     ) -> Result<M::Result, AskError> {
-        match self.core.timers.response_until(deadline, &mut response.receiver).await {
+        match self.core.timers.response_until(deadline, &mut response).await {
             Some(Ok(Ok(bytes))) => peer_message::decode_result::<M>(&bytes),
             Some(Ok(Err(error))) => Err(error),
             Some(Err(_channel_closed)) => Err(AskError::NotSent(lost(&self.core.stopped))),
-            None => Err(self.withdraw(response, M::KIND, deadline)),
+            None => Err(self.withdraw(peer, HandlerName { kind: M::KIND, number }, &mut response, deadline)),
         }
     }
 
     /// Returns the error for a request without a response at its deadline. If it is still unsent, it never will be.
     #[cold]
-    fn withdraw(&self, mut response: Response, kind: &'static str, deadline: Instant) -> AskError {
-        let handler = HandlerName { kind, number: response.handler_number };
-        response.link.expire_requests(&self.core, handler, deadline.into_std());
-        match response.receiver.try_recv() {
+    fn withdraw(
+        &self,
+        peer: &NodeId,
+        handler: HandlerName<'static>,
+        response: &mut Response,
+        deadline: Instant,
+    ) -> AskError {
+        if let Some(link) = self.links.get(peer) {
+            link.expire_requests(&self.core, handler, deadline.into_std());
+        }
+        match response.try_recv() {
             Ok(Err(error)) => error,
             _ => AskError::Timeout,
         }

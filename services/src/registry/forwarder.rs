@@ -10,7 +10,8 @@ use std::time::Duration;
 use actix::Recipient;
 use actix_memberlist::internal::{self, Destination, Forward, Forwarded, LogLimiter, Waiting, now};
 use actix_memberlist::{AskError, Cause, NodeId, Peer, PeerMessage, SendError, Stopped};
-use tokio::sync::oneshot;
+use futures_util::future::BoxFuture;
+use tokio::sync::{mpsc, oneshot};
 
 use super::service::{Choice, InFlightGuard, Service};
 use super::shared::Registry;
@@ -31,14 +32,26 @@ pub(crate) fn recipient<M: PeerMessage<Result: Send>>(
         kind: M::KIND,
         limiter: LogLimiter::new(1, LOG_INTERVAL),
     });
-    let target = NameTarget { services: services.clone(), timeout, losses };
+    // Any thread may forward a message, but only the node's thread is sure to have a runtime.
+    let (outcomes, receiver) = mpsc::unbounded_channel();
+    internal::spawn(&node, spawn_each(receiver))?;
+    let target = NameTarget { services: services.clone(), timeout, losses, outcomes };
     internal::recipient(&node, target)
+}
+
+#[expect(clippy::disallowed_methods, reason = "a panic fails only the message of its task")]
+async fn spawn_each(mut tasks: mpsc::UnboundedReceiver<BoxFuture<'static, ()>>) {
+    while let Some(task) = tasks.recv().await {
+        actix::spawn(task);
+    }
 }
 
 struct NameTarget {
     services: Arc<Registry>,
     timeout: Duration,
     losses: Arc<LossLog>,
+    /// The tasks that wait for the outcomes of the forwarded messages.
+    outcomes: mpsc::UnboundedSender<BoxFuture<'static, ()>>,
 }
 
 impl<M: PeerMessage<Result: Send>> Forward<M> for NameTarget {
@@ -110,7 +123,6 @@ impl NameTarget {
         &self,
         outcome: impl Future<Output = Result<(), AskError>> + Send + 'static,
     ) -> Result<(), SendError> {
-        let node = self.services.node.upgrade().ok_or(SendError::Stopped)?;
         let losses = self.losses.clone();
         let task = async move {
             match outcome.await {
@@ -120,7 +132,7 @@ impl NameTarget {
                 Err(error) => losses.log("was not answered", &error),
             }
         };
-        internal::spawn(&node, task).map_err(|Stopped| SendError::Stopped)
+        self.outcomes.send(Box::pin(task)).map_err(|_| SendError::Stopped)
     }
 }
 

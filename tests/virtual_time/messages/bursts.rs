@@ -5,6 +5,7 @@ use std::time::Duration;
 use actix::Message;
 use actix_memberlist::node_actor::{BroadcastMessage, SendTo};
 use actix_memberlist::{Config, PeerMessage, Select, SendError};
+use actix_memberlist_services::Services;
 use bytes::Bytes;
 use memberlist_tests::campaign::spawn;
 use memberlist_tests::log::Log;
@@ -55,6 +56,23 @@ fn burst_of_send_to_and_of_send_all_arrives_in_order() {
 
         assert!(numbers(&rows).into_iter().eq(0..=20_000));
         assert_eq!(sender.metrics().links_queued_bytes, 0);
+    });
+}
+
+#[test]
+fn burst_through_the_recipient_of_a_name_arrives_and_crowds_out_no_command() {
+    with_cluster(1, Config::lan(), 1, async |world| {
+        let services = Services::start(&world.nodes[0]).await.unwrap();
+        let (items, actor) = record_slowly::<Item>(Duration::ZERO);
+        services.register("items", actor).unwrap().detach();
+        let recipient = services.recipient("items", secs(5)).unwrap();
+        for number in 0..20_000 {
+            recipient.do_send(Item(number));
+        }
+        // The direct call forwards the whole burst before the node runs again.
+        services.find("items").unwrap().send_wait(&Item(20_000)).await.unwrap();
+        sleep(secs(10)).await;
+        assert_eq!((items.take().len(), world.nodes[0].metrics().dropped["inbox_control"]), (20_001, 0));
     });
 }
 
@@ -120,13 +138,21 @@ fn backlog_of_a_slow_actor_stays_near_its_limit_so_that_a_leave_finishes_it() {
     with_cluster(1, Config::lan(), SENDERS + 1, async |world| {
         let rows = serve(&world, 0, ms(10));
         let peers: Vec<_> = (1..=SENDERS).map(|sender| world.peer(sender, 0)).collect();
+        // The window of a fast actor must not apply to the slow one.
+        let (_, fast) = record_slowly::<Item>(Duration::ZERO);
+        world.nodes[0].serve(fast.recipient()).unwrap().detach();
+        for peer in &peers {
+            for number in 0..10_000 {
+                peer.send_wait(&Item(number)).await.unwrap();
+            }
+        }
         for peer in peers.clone() {
             spawn(async move { while peer.send_wait(&row(0, 100)).await.is_ok() {} });
         }
 
         for _ in 0..600 {
             sleep(ms(100)).await;
-            let accepted: u64 = peers.iter().map(|peer| peer.status().sent).sum();
+            let accepted: u64 = peers.iter().map(|peer| peer.status().sent - 10_000).sum();
             let backlog = accepted - rows.borrow().len() as u64;
             assert!((FAR_BEHIND / 4..2 * FAR_BEHIND).contains(&backlog), "{backlog}");
         }

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, Recipient, ResponseFuture, WrapFuture};
-use actix_memberlist::{AskError, Cause, Cluster, Config, NotSent, Peer, PeerMessage};
+use actix_memberlist::{AskError, Cause, Cluster, Config, NotSent, Peer, PeerMessage, Select};
 use actix_memberlist_services::Services;
 use bytes::Bytes;
+use futures_util::StreamExt;
 use memberlist_tests::members::with_cluster;
 use memberlist_tests::recorder::Records;
 use memberlist_tests::{addr, ms, secs};
@@ -308,6 +309,21 @@ fn request_waits_behind_a_paused_type_of_its_actor_and_expires_as_not_executed()
             assert_eq!(handled.take().contains(&acquires), result.is_ok());
         });
     }
+}
+
+#[test]
+fn request_that_finds_no_connection_fails_as_not_executed() {
+    with_cluster(6, Config::lan(), 2, async |world| {
+        let handled = serve(&world.nodes[1]);
+        world.all_serve().await;
+        world.network.unplug(addr(1));
+        let mut responses = world.nodes[0].ask_all(Select::Others, &Put(0), secs(20));
+
+        let never = |cause| Err(AskError::NotSent(NotSent::Never(cause)));
+        assert_eq!(world.peer(0, 1).ask(&Put(1), ms(100)).await, never(Cause::Expired));
+        assert_eq!(responses.next().await.unwrap().1, never(Cause::Unreachable));
+        assert!(handled.take().is_empty());
+    });
 }
 
 #[test]

@@ -154,5 +154,5 @@ fn next_batch(peer: &Peer, last_polled: &mut u64) -> Option<Vec<u64>> {
 async fn find_ended(peer: &Peer, numbers: Vec<u64>) -> Result<Vec<u64>, AskError> {
     let deadline = after(POLL_TIMEOUT).into();
     let response = peer.begin_ask(&FindEnded(numbers), deadline).map_err(AskError::Send)?;
-    peer.node.response::<FindEnded>(response, deadline).await
+    peer.response::<FindEnded>(response, deadline).await
 }

@@ -134,7 +134,7 @@ impl Peer {
         Self { trace: TraceSource::Fixed(context), ..self.clone() }
     }
 
-    #[inline]
+    #[inline(always)]
     fn trace_context(&self) -> Option<TraceContext> {
         match self.trace {
             TraceSource::Hook => self.node.core.inject_trace(),
@@ -379,7 +379,17 @@ impl Peer {
         let queued =
             self.begin_ask(message, deadline).inspect_err(|error| self.report_refused(M::KIND, error));
         let response = queued.map_err(AskError::Send)?;
-        self.node.response::<M>(response, deadline).await
+        self.response::<M>(response, deadline).await
+    }
+
+    /// Waits for the response to a request of [`begin_ask`](Self::begin_ask).
+    #[inline]
+    pub(crate) fn response<M: PeerMessage>(
+        &self,
+        response: Response,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<M::Result, AskError>> {
+        self.node.response::<M>(&self.id, self.mode.handler_number, response, deadline)
     }
 
     /// Counts and logs a message that could not be queued, if a limit is the cause.
@@ -441,10 +451,10 @@ impl Peer {
             }
         };
 
-        let node = self.node.clone();
+        let peer = self.clone();
         Ok(async move {
             let response = response.ok_or(AskError::NotSent(NotSent::Never(Cause::Expired)))?;
-            node.response::<M>(response, deadline).await
+            peer.response::<M>(response, deadline).await
         })
     }
 
@@ -460,10 +470,10 @@ impl Peer {
             bytes.and_then(|bytes| self.queue_request::<M>(bytes.into(), deadline, self.mode.when_full));
         let queued = queued.inspect_err(|error| self.report_refused(M::KIND, error));
 
-        let node = self.node.clone();
+        let peer = self.clone();
         async move {
             let response = queued.map_err(AskError::Send)?;
-            node.response::<M>(response, deadline).await
+            peer.response::<M>(response, deadline).await
         }
     }
 
@@ -575,11 +585,14 @@ impl Peer {
             self.mode.order
         };
 
-        let mut outbound = OutboundMessage::new(MessageKind::Tell(handler), bytes, report);
-        outbound.find_type = find_type;
-        outbound.trace = trace;
-        outbound.when_full = when_full;
-        outbound.order = order;
+        let kind = MessageKind::Tell(handler);
+        let outbound = OutboundMessage {
+            find_type,
+            trace,
+            when_full,
+            order,
+            ..OutboundMessage::new(kind, bytes, report)
+        };
         link.send(&self.node.core, lane, outbound).map_err(|(error, _report)| error)
     }
 

@@ -41,8 +41,8 @@ const MIN_TRANSFER_RATE: u32 = 256 * 1024;
 
 /// The size and the number of messages at which a batch ends. A pause takes effect only after the batch. The
 /// acknowledgements must fit into the socket's buffer, because they are read only after it too.
-const MAX_BATCH_BYTES: usize = 1 << 20;
-const MAX_BATCH_LEN: usize = 256;
+const MAX_BATCH_BYTES: usize = 4 << 20;
+const MAX_BATCH_LEN: usize = 512;
 
 /// A message that has been taken from the link's queue.
 struct BulkMessage {

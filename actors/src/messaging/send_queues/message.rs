@@ -87,7 +87,7 @@ impl Order {
 
 /// The limits against which a queued message counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(crate) enum Place {
     Queue,
     /// The message did not fit into the queue. It is held, and belongs to no handler's share.
     Overflow,
@@ -107,10 +107,10 @@ pub(crate) struct OutboundMessage {
     pub(crate) when_full: WhenFull,
     pub(crate) order: Order,
     /// The message's place among all messages of its link, which the link assigns.
-    pub(super) position: u64,
-    pub(super) place: Place,
+    pub(crate) position: u64,
+    pub(crate) place: Place,
     /// Whether the message has been released to the bulk lane, and its actor's small messages must wait for it.
-    pub(super) blocks_main: bool,
+    pub(crate) blocks_main: bool,
 }
 
 impl OutboundMessage {

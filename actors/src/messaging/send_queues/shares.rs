@@ -99,12 +99,13 @@ pub(super) struct Shares {
 }
 
 impl Shares {
-    /// Counts a message that has entered the queue.
+    /// Counts a message that has entered the queue, and returns the number of messages for its handler.
     #[inline]
-    pub(super) fn add(&mut self, handler: HandlerName<'static>, bytes: usize, when_full: WhenFull) {
+    pub(super) fn add(&mut self, handler: HandlerName<'static>, bytes: usize, when_full: WhenFull) -> usize {
         self.select(handler);
         self.by_handler.selected.add(bytes, when_full);
         self.by_kind.selected.add(bytes, when_full);
+        self.by_handler.selected.count
     }
 
     /// Stops counting a message that has left the queue.

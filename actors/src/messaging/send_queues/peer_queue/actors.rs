@@ -151,6 +151,14 @@ impl Link {
         })
     }
 
+    /// Fails the unsent requests of `ask_all`, which does not wait for an unreachable peer.
+    pub(crate) fn fail_impatient_requests(&self, core: &Core) {
+        self.update(core, |state, ended| {
+            let unsent = state.take_unsent(|_| true, |_, message| message.order == Order::ServedActor);
+            ended.extend(unsent.map(|(lane, message)| message.never_sent(lane, Cause::Unreachable)));
+        });
+    }
+
     /// Returns false if the two handlers are known to belong to different actors.
     pub(crate) fn may_share_actor(&self, first: HandlerName<'static>, second: HandlerName<'static>) -> bool {
         let mut state = self.lock();

@@ -10,6 +10,8 @@
 //! A message that does not fit, and whose caller cannot wait, goes into the *overflow*. It keeps its position, but uses
 //! no share until its lane has room for it.
 
+use std::sync::MutexGuard;
+
 use actix_rt::Arbiter;
 use memberlist_protocol::link::Lane;
 use memberlist_protocol::wire::handler_name::HandlerName;
@@ -31,18 +33,20 @@ impl Link {
         &self,
         core: &Core,
         lane: Lane,
-        mut outbound: OutboundMessage,
+        outbound: OutboundMessage,
     ) -> Result<(), (SendError, DeliveryReport)> {
         let len = outbound.bytes.len();
         let mut state = self.lock();
-        let lane = match self.admit(core, &mut state, lane, &mut outbound) {
-            Ok(lane) => lane,
+        let (lane, fits) = match self.admit(core, &mut state, lane, &outbound) {
+            Ok(admission) => admission,
             Err(error) => return Err((error, outbound.report)),
         };
+        if !fits {
+            return self.send_to_overflow(core, state, lane, outbound);
+        }
 
-        let overflowing = (outbound.place == Place::Overflow).then(|| outbound.kind.handler());
-        state.enqueue(lane, outbound);
-        if !state.lines.is_empty() {
+        let is_held = state.enqueue(lane, outbound);
+        if is_held {
             self.advance(&mut state);
         }
 
@@ -51,9 +55,6 @@ impl Link {
 
         self.wake_connection(state, lane.carrier());
         core.counters.lanes[lane as usize].queued(len);
-        if let Some(handler) = overflowing {
-            self.warn_of_backlog(core, handler);
-        }
         Ok(())
     }
 
@@ -62,23 +63,50 @@ impl Link {
         self.lock().lines.overflow_bytes(handler)
     }
 
+    /// Holds a message that does not fit into the queue, if it may overflow.
     #[cold]
-    fn warn_of_backlog(&self, core: &Core, handler: HandlerName<'static>) {
-        if let Some(bytes) =
-            self.overflow_bytes(handler).filter(|bytes| *bytes > core.config.peer_queue_bytes)
-        {
+    fn send_to_overflow(
+        &self,
+        core: &Core,
+        mut state: MutexGuard<'_, LinkState>,
+        lane: Lane,
+        mut outbound: OutboundMessage,
+    ) -> Result<(), (SendError, DeliveryReport)> {
+        let handler = outbound.kind.handler();
+        let len = outbound.bytes.len();
+
+        // The link counts as one handler, so that a stuck peer leaves a reserve to the others.
+        let of_link = state.lines.overflow.bytes + state.lines.overflow.count * ENTRY_BYTES;
+        let usage = Usage { total: 0, of_kind: of_link, of_handler: of_link };
+        let budget = self.budgets.overflow(outbound.when_full);
+        let may_overflow = matches!(outbound.when_full, WhenFull::Overflow | WhenFull::AlwaysOverflow);
+        if !may_overflow || !budget.try_reserve(outbound.report.overflow_bytes(len), usage, WhenFull::Fail) {
+            return Err((SendError::Full, outbound.report));
+        }
+
+        outbound.place = Place::Overflow;
+        state.take_position(&mut outbound);
+        state.enqueue_in_order(lane, outbound, false);
+        self.advance(&mut state);
+        let backlog = state.lines.overflow_bytes(handler);
+        drop(state);
+
+        core.counters.lanes[lane as usize].queued(len);
+        if let Some(bytes) = backlog.filter(|bytes| *bytes > core.config.peer_queue_bytes) {
             losses::log_backlog(core, &self.peer, handler.kind, bytes);
         }
+        Ok(())
     }
 
-    /// Checks all limits, and reserves the message's bytes in the budget. Returns the message's lane.
+    /// Checks all limits, and reserves the message's bytes in the budget. Returns the message's lane, and whether it
+    /// fits.
     fn admit(
         &self,
         core: &Core,
         state: &mut LinkState,
         lane: Lane,
-        outbound: &mut OutboundMessage,
-    ) -> Result<Lane, SendError> {
+        outbound: &OutboundMessage,
+    ) -> Result<(Lane, bool), SendError> {
         if let Some(cause) = state.ended {
             return Err(if cause == Cause::Stopped { SendError::Stopped } else { SendError::Gone });
         }
@@ -97,27 +125,9 @@ impl Link {
         let is_far_from_limits = queued_count < WhenFull::Wait.common_part(core.config.peer_queue_depth)
             && queued_bytes + len <= WhenFull::Wait.common_part(core.config.peer_queue_bytes)
             && !state.is_at_request_limit(core);
-        if is_far_from_limits && self.budgets.queues.try_reserve_if_ample(outbound.report.queue_bytes(len)) {
-            return Ok(lane);
-        }
-
-        let is_admitted =
-            self.admit_by_share(core, state, outbound) || self.admit_to_overflow(state, outbound);
-        if is_admitted { Ok(lane) } else { Err(SendError::Full) }
-    }
-
-    #[cold]
-    fn admit_to_overflow(&self, state: &LinkState, outbound: &mut OutboundMessage) -> bool {
-        if matches!(outbound.when_full, WhenFull::Fail | WhenFull::Wait) {
-            return false;
-        }
-        outbound.place = Place::Overflow;
-
-        // The link counts as one handler, so that a stuck peer leaves a reserve to the others.
-        let of_link = state.lines.overflow.bytes + state.lines.overflow.count * ENTRY_BYTES;
-        let usage = Usage { total: 0, of_kind: of_link, of_handler: of_link };
-        let growth = outbound.report.overflow_bytes(outbound.bytes.len());
-        self.budgets.overflow(outbound.when_full).try_reserve(growth, usage, WhenFull::Fail)
+        let is_ample =
+            is_far_from_limits && self.budgets.queues.try_reserve_if_ample(outbound.report.queue_bytes(len));
+        Ok((lane, is_ample || self.admit_by_share(core, state, outbound)))
     }
 
     /// Admits the message if it fits into its handler's share of each limit, and reserves its bytes in the budget.

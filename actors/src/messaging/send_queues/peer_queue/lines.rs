@@ -63,12 +63,21 @@ pub(super) struct Lines {
     /// The held messages, excluding the overflow.
     pub(super) held: Amount,
     pub(super) overflow: Amount,
-    /// The most acknowledgements that a line has counted. A new line continues from there.
-    pub(super) acknowledged: usize,
+    /// The number of messages that each handler has acknowledged while it had a line, which widens its window.
+    pub(super) acknowledged: SortedMap<WindowKey, usize>,
     /// Whether a line waits for the acknowledgements of other handlers.
     awaits_acknowledgement: bool,
     /// Whether something has changed that may let a held message go.
     pub(super) must_release: bool,
+    /// The number of messages that have ended since the last release, and that a line may wait for.
+    ended: usize,
+}
+
+/// A handler's number and the address of its KIND, because each message of a flood would otherwise compare text.
+type WindowKey = (u64, usize);
+
+fn window_key(handler: HandlerName<'static>) -> WindowKey {
+    (handler.number, handler.kind.as_ptr().addr())
 }
 
 struct Line {
@@ -82,7 +91,6 @@ struct Line {
     on_bulk: usize,
     /// The position of the latest large message.
     last_large: u64,
-    acknowledged: usize,
     /// The time at which the line first waited for the peer's startup.
     unserved_since: Option<Instant>,
 }
@@ -136,20 +144,21 @@ impl Lines {
 
     pub(super) fn note_resume(&mut self, handler: HandlerName<'_>, pause: Duration) {
         self.must_release = true;
-        let line = self.by_handler.iter_mut().find(|(name, _)| **name == handler);
-        if let Some((_, line)) = line.filter(|_| pause >= SLOW_PAUSE) {
-            line.acknowledged = 0;
+        if pause >= SLOW_PAUSE
+            && let Some(handler) = self.by_handler.keys().find(|name| **name == handler)
+        {
+            self.acknowledged.remove(&window_key(*handler));
         }
     }
 
     #[inline(never)]
     pub(super) fn note_end(&mut self, message: &EndedMessage) {
-        self.must_release |= self.awaits_acknowledgement;
-        let Some(line) = self.by_handler.get_mut(&message.handler) else { return };
-        self.must_release = true;
+        let line = self.by_handler.get_mut(&message.handler);
+        self.ended += usize::from(line.is_some() || self.awaits_acknowledgement);
+        let Some(line) = line else { return };
         line.on_bulk -= usize::from(message.blocks_main);
-        line.acknowledged += usize::from(message.outcome.is_ok());
-        self.acknowledged = self.acknowledged.max(line.acknowledged);
+        *self.acknowledged.entry(window_key(message.handler)).or_default() +=
+            usize::from(message.outcome.is_ok());
     }
 
     /// Assigns the held messages above `max_len` bytes to the bulk lane.
@@ -173,7 +182,6 @@ impl Lines {
             overflow: Amount::default(),
             on_bulk: 0,
             last_large: 0,
-            acknowledged: self.acknowledged,
             unserved_since: None,
         });
 
@@ -192,30 +200,34 @@ impl Lines {
 }
 
 impl LinkState {
-    /// Adds an admitted message to its lane, or to its line if it must wait.
+    /// Adds an admitted message to its lane, or to its line if it must wait. Returns whether it is held.
     #[inline(always)]
-    pub(super) fn enqueue(&mut self, lane: Lane, mut message: OutboundMessage) {
-        let handler = message.kind.handler();
-        self.last_position += 1;
-        message.position = self.last_position;
-        if message.place == Place::Overflow {
-            return self.enqueue_in_order(lane, message, false);
-        }
+    pub(super) fn enqueue(&mut self, lane: Lane, mut message: OutboundMessage) -> bool {
+        self.take_position(&mut message);
+        let earlier_count = self.add_to_share(&message) - 1;
 
-        let in_flight = self.shares.count(handler);
-        let is_in_window = self.is_in_window(&message, self.lines.acknowledged, in_flight);
-        self.add_to_share(&message);
-        let is_free = is_in_window && !is_large(lane, &message);
+        let is_free = self.is_in_window(&message, earlier_count) && !is_large(lane, &message);
         if is_free && self.lines.is_empty() && self.pauses.is_empty() && !self.actors.is_starting {
             self.push(lane, message);
-        } else {
-            self.enqueue_in_order(lane, message, is_free);
+            return false;
         }
+        self.enqueue_in_order(lane, message, is_free)
+    }
+
+    #[inline(always)]
+    pub(super) fn take_position(&mut self, message: &mut OutboundMessage) {
+        self.last_position += 1;
+        message.position = self.last_position;
     }
 
     /// `is_free` tells whether only a line, a pause or the peer's startup could hold the message.
     #[inline(never)]
-    fn enqueue_in_order(&mut self, lane: Lane, mut message: OutboundMessage, is_free: bool) {
+    pub(super) fn enqueue_in_order(
+        &mut self,
+        lane: Lane,
+        mut message: OutboundMessage,
+        is_free: bool,
+    ) -> bool {
         let handler = message.kind.handler();
         let actor = self.actors.of(handler, message.order);
         let must_wait = self.lines.by_handler.contains_key(&handler)
@@ -223,7 +235,8 @@ impl LinkState {
             || self.actors.may_be_unserved(actor)
             || self.is_paused(handler);
         if is_free && !must_wait {
-            return self.push(lane, message);
+            self.push(lane, message);
+            return false;
         }
 
         // A release visits every line, so leave it to the event that a small message waits for, if there is one.
@@ -235,12 +248,14 @@ impl LinkState {
         let line = self.lines.hold(lane, &mut message);
         line.set_actor(actor);
         line.held.push_back((lane, message));
+        true
     }
 
+    /// Returns the number of messages in the share.
     #[inline(always)]
-    fn add_to_share(&mut self, message: &OutboundMessage) {
-        self.shares.add(message.kind.handler(), message.bytes.len(), message.when_full);
+    fn add_to_share(&mut self, message: &OutboundMessage) -> usize {
         self.unsent_requests += usize::from(message.report.is_unsent_request());
+        self.shares.add(message.kind.handler(), message.bytes.len(), message.when_full)
     }
 
     #[inline(always)]
@@ -252,14 +267,21 @@ impl LinkState {
 
     /// Returns whether the handler's window has room for `message`.
     #[inline(always)]
-    fn is_in_window(&self, message: &OutboundMessage, acknowledged: usize, in_flight: usize) -> bool {
+    fn is_in_window(&self, message: &OutboundMessage, in_flight: usize) -> bool {
+        let MessageKind::Tell(handler) = message.kind else { return true };
+        let acknowledged = || self.lines.acknowledged.get(&window_key(handler)).copied().unwrap_or(0);
         // Without the peer's answers, other types would pass the held messages.
-        let has_window = || {
-            matches!(message.kind, MessageKind::Tell(_))
-                && message.order.spans_handlers()
-                && self.actors.can_ask
-        };
-        in_flight < FIRST_WINDOW + acknowledged / 2 || !has_window()
+        in_flight < FIRST_WINDOW
+            || !(message.order.spans_handlers() && self.actors.can_ask)
+            || in_flight < FIRST_WINDOW + acknowledged() / 2
+    }
+
+    /// Returns whether to release now. That visits every line, so with many lines it waits for further acknowledgements
+    /// if the main connection expects any.
+    #[inline]
+    pub(super) fn is_release_due(&self) -> bool {
+        let Lines { must_release, ended, ref by_handler, .. } = self.lines;
+        must_release || ended > 0 && (ended >= by_handler.len() / 8 || self.queue.is_empty(Carrier::Main))
     }
 
     /// Takes the unsent messages back into their lines, because one of them must wait after all.
@@ -309,6 +331,7 @@ impl LinkState {
     /// Moves every held message that need not wait any longer into its lane, in the order of sending.
     pub(super) fn release(&mut self) {
         self.lines.must_release = false;
+        self.lines.ended = 0;
         self.lines.awaits_acknowledgement = false;
         let mut earlier = self.survey_lines();
 
@@ -383,7 +406,7 @@ impl LinkState {
             || follows_unserved
             || self.actors.may_be_unserved(line.actor)
             || self.is_paused(handler)
-            || !self.is_in_window(message, line.acknowledged, line.in_flight(share))
+            || !self.is_in_window(message, line.in_flight(share))
         {
             return None;
         }

@@ -58,6 +58,9 @@ const INBOX_CAPACITY: usize = 64;
 /// against that peer's `max_streams_per_source`.
 const MAX_UPLOAD_HANDSHAKES: usize = 8;
 
+/// The number of widened windows above which a busy link forgets them too.
+const MAX_WINDOWS: usize = 1024;
+
 /// The capacity of a link's [`LinkSender`], which is never reached because [`admission`] enforces the limits.
 const UNLIMITED: usize = usize::MAX / 2;
 
@@ -508,7 +511,7 @@ impl Link {
     /// Releases the held messages that need not wait any longer, and wakes the connections that have work.
     #[inline(never)]
     fn advance(&self, state: &mut LinkState) {
-        if state.lines.must_release {
+        if state.is_release_due() {
             state.release();
         }
         for carrier in Carrier::ALL {
@@ -600,9 +603,9 @@ impl Link {
         self.update(core, |state, ended| {
             state.remove_abandoned_requests();
             state.actors.limit_answers();
-            if state.is_idle(Carrier::Main) {
-                // The next burst may go to a slower handler.
-                state.lines.acknowledged = 0;
+            // A handler that was fast may be slow at the next burst.
+            if state.is_idle(Carrier::Main) || state.lines.acknowledged.len() > MAX_WINDOWS {
+                state.lines.acknowledged.clear();
             }
             state.lines.must_release = true;
             state.remove_obsolete(|_| true, now, ended);
@@ -655,7 +658,7 @@ impl Link {
         let has_freed_capacity = !ended.is_empty() || state.requests.len() < requests_before;
         let must_wake_senders = has_freed_capacity || state.ended.is_some();
         let totals = state.count_ended(&ended, &self.budgets);
-        if state.lines.must_release {
+        if state.is_release_due() {
             self.advance(&mut state);
         }
         drop(state);
