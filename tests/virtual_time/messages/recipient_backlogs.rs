@@ -8,7 +8,7 @@ use actix_memberlist_services::Services;
 use memberlist_tests::faults::{set_round_trip, stall_for};
 use memberlist_tests::recorder::{Records, record_slowly};
 use memberlist_tests::{World, addr, ms, secs};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::work::{FOREVER, Item, TIMEOUT, with_workers};
 
@@ -72,6 +72,17 @@ fn every_kind_of_recipient_delivers_a_long_burst_to_a_slow_actor() {
 }
 
 #[test]
+fn send_of_a_recipient_waits_for_as_long_as_its_queue_is_full() {
+    with_workers(async |world, _| {
+        let session = Session::start(world, FOREVER);
+        let start = Instant::now();
+        while timeout(secs(25), session.recipient.send(Item(0))).await.is_ok() {
+            assert!(start.elapsed() < secs(1), "a send has completed after {:?}", start.elapsed());
+        }
+    });
+}
+
+#[test]
 fn every_kind_of_recipient_skips_a_waiting_message_whose_sender_has_given_up() {
     for route in 0..3 {
         with_workers(async |world, _| {
@@ -107,12 +118,11 @@ fn leave_delivers_the_backlog_of_every_kind_of_recipient() {
 #[test]
 fn leave_reports_the_backlog_that_it_abandons() {
     // After a second, the backlog has moved from the mailbox into the overflow.
-    for (timeout, warning) in [(secs(1), "leaving before remote recipients"), (secs(5), "Recipient was lost")]
-    {
+    for (time, warning) in [(secs(1), "leaving before remote recipients"), (secs(5), "Recipient was lost")] {
         with_workers(async |world, log| {
             let session = Session::start(world, ms(10));
             send(&session.recipient, 10_000);
-            let report = world.nodes[1].leave(timeout).await.unwrap();
+            let report = world.nodes[1].leave(time).await.unwrap();
 
             sleep(secs(100)).await;
             assert_eq!(session.items.borrow().len() as u64 + report.discarded, 10_000);

@@ -112,7 +112,7 @@ pub(super) trait AnyMailbox: Send {
     /// See [`Forward::may_share_actor`].
     fn may_share_actor(&self, kind: &'static str) -> bool;
 
-    /// Returns whether a backlog keeps the message with this number in the mailbox.
+    /// Returns whether a backlog keeps the oldest message, which has this number, in the mailbox.
     fn keeps(&self, number: u64) -> bool;
 
     /// Forwards the oldest message, unless its sender has abandoned it. Call `poll_oldest` first.
@@ -208,7 +208,9 @@ impl<M: PeerMessage, F: Forward<M>> AnyMailbox for Mailbox<M, F> {
     }
 
     fn keeps(&self, number: u64) -> bool {
-        self.backlog.as_ref().is_some_and(|backlog| number > backlog.spills_up_to)
+        // A spill would end the wait of `send`. An actor that waits there would then not count as stuck.
+        let has_caller = || self.buffered.front().is_some_and(|message| message.responder.is_some());
+        self.backlog.as_ref().is_some_and(|backlog| number > backlog.spills_up_to || has_caller())
     }
 
     fn forward_oldest(&mut self) {

@@ -114,7 +114,7 @@ impl Forwarders {
         let forwarder = lock(&self.by_destination).get(destination).map(|handle| handle.forwarder.clone());
         let Some(forwarder) = forwarder else { return };
 
-        // A panic belongs to one of the earlier messages, and must neither reach this caller nor stop the others.
+        // A panic belongs to one of the earlier messages, and must neither reach this caller nor stop the rest.
         let latest = latest_sent();
         let mut mailboxes = lock(&forwarder.mailboxes);
         while forwarder.turn(&mut mailboxes, |turn| turn.forward_before_call(latest, kind)).is_err() {}

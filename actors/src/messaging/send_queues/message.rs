@@ -69,11 +69,11 @@ impl MessageKind {
 /// The earlier messages that a message must not pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Order {
-    /// Those for the same actor. The message also waits until a starting replica serves its type.
+    /// The messages for the same actor. The message also waits until a starting replica serves its type.
     Actor,
     /// Like `Actor`, but the message fails instead of waiting for a starting replica.
     ServedActor,
-    /// Those for the same handler.
+    /// The messages for the same handler.
     Handler,
     /// Like `Handler`, but only within its connection if the message is large, so that it delays no other caller.
     Connection,

@@ -1,4 +1,4 @@
-//! What a link knows about the actors behind the peer's handlers.
+//! Finds out which actors the peer's handlers belong to.
 //!
 //! The link asks about a handler only when the answer can decide whether a message must wait. The peer answers in the
 //! order of the questions, over the main connection. Its answers are valid until that connection ends, or until it

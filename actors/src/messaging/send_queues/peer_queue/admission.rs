@@ -75,7 +75,7 @@ impl Link {
         let handler = outbound.kind.handler();
         let len = outbound.bytes.len();
 
-        // The link counts as one handler, so that a stuck peer leaves a reserve to the others.
+        // The link counts as one handler, so that a stuck peer leaves a reserve to the other peers.
         let of_link = state.lines.overflow.bytes + state.lines.overflow.count * ENTRY_BYTES;
         let usage = Usage { total: 0, of_kind: of_link, of_handler: of_link };
         let budget = self.budgets.overflow(outbound.when_full);

@@ -109,7 +109,7 @@ impl Line {
     }
 }
 
-/// What a release knows about the earlier messages.
+/// The earlier messages, against which a release checks each held message.
 #[derive(Default)]
 struct Earlier {
     held: ActorSet,
