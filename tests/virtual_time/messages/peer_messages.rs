@@ -182,6 +182,8 @@ fn link_that_is_cut_loses_nothing_and_repeats_nothing() {
 fn messages_and_requests_to_many_peers_are_not_delayed_by_a_dead_one() {
     with_cluster(5, Config::lan(), 5, async |world| {
         let heard: Vec<_> = world.nodes.iter().map(serve).collect();
+        // Without a connection, the request would never leave this node.
+        world.peer(0, 4).ask(&Fetch { len: 3 }, secs(10)).await.unwrap();
         // Make the host unresponsive, because a mere process crash could be detected before the request times
         // out.
         world.network.partition(&[addr(4)], &[addr(0), addr(1), addr(2), addr(3)]);
