@@ -116,6 +116,11 @@ fn frames(mut bytes: &[u8]) {
             assert!(out.len() <= link::MAX_AROUND);
             assert_eq!([&out[link::LENGTH..], payload].concat(), body);
         }
+        if let Some(Ok(frame)) = link::ActorFrame::read(body) {
+            let mut written = Vec::new();
+            frame.write(&mut written);
+            assert_eq!(&written[link::LENGTH..], body);
+        }
         if let Some(Ok(frame)) = link::TraceFrame::read(body) {
             let mut written = Vec::new();
             frame.write(&mut written);

@@ -9,12 +9,12 @@ use bytes::Bytes;
 use memberlist_protocol::wire::message::UserBroadcast;
 use tokio::sync::oneshot;
 
-use crate::context::actor_messages::{BroadcastRequest, ToQueue, WhenAlone};
+use crate::context::actor_messages::{BroadcastRequest, Reservation, ToQueue, WhenAlone};
 use crate::messaging::broadcasts::{encode_header, is_gossiped};
 use crate::messaging::context::MessagingContext;
 use crate::messaging::requests::Outcome;
 use crate::messaging::send_queues::WhenFull;
-use crate::messaging::send_queues::budget::{BroadcastBytes, ENTRY_BYTES};
+use crate::messaging::send_queues::budget::ENTRY_BYTES;
 use crate::metrics::DropReason;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::{self, PeerMessage};
@@ -180,7 +180,7 @@ impl MessagingContext {
     }
 
     /// Reserves the memory for a large broadcast, and for its entry in the queue of each member.
-    fn reserve_large(&self, message: &UserBroadcast) -> Result<BroadcastBytes, SendError> {
+    fn reserve_large(&self, message: &UserBroadcast) -> Result<Reservation, SendError> {
         let bytes = message.bytes.len() + ENTRY_BYTES * self.core.view.borrow().alive_count();
         self.links.budgets.reserve_broadcast(bytes).ok_or_else(|| {
             self.core.counters.count_drop(DropReason::NoRoom);

@@ -99,7 +99,7 @@ fn large_message_and_large_request_delay_no_other_actor() {
 #[test]
 fn steady_stream_with_a_large_message_in_ten_is_not_refused() {
     with_workers(async |world, _| {
-        set_round_trip(&world.network, addr(0), Some(ms(2)));
+        set_round_trip(&world.network, addr(0), Some(ms(4)));
         let changes = serve(world, Duration::ZERO);
         let peer = world.peer(1, 0);
         for number in 0..20_000 {
@@ -108,7 +108,7 @@ fn steady_stream_with_a_large_message_in_ten_is_not_refused() {
                 sleep(ms(10)).await;
             }
         }
-        sleep(ms(200)).await;
+        sleep(ms(1000)).await;
         assert!(numbers(&changes).into_iter().eq(0..20_000));
     });
 }

@@ -11,7 +11,6 @@ use memberlist_protocol::wire::message::UserBroadcast;
 use memberlist_protocol::wire::relay::BroadcastId;
 
 use crate::context::queued_broadcast::QueuedBroadcast;
-use crate::messaging::send_queues::budget::BroadcastBytes;
 use crate::public_types::NotSent;
 use crate::runtime::inbox::{Item, Named, messages};
 use crate::runtime::{Inbox, ResponseSender};
@@ -77,6 +76,9 @@ pub(crate) enum WhenAlone {
     Discard,
 }
 
+/// A guard that returns memory to its budget when it is dropped.
+pub(crate) type Reservation = Box<dyn Send + Sync>;
+
 /// A request to queue a user broadcast.
 pub(crate) struct BroadcastRequest {
     /// The name by which a later broadcast can replace this one.
@@ -87,7 +89,7 @@ pub(crate) struct BroadcastRequest {
     /// Whether the broadcast is small enough for gossip. Larger broadcasts are sent over streams.
     pub(crate) gossiped: bool,
     /// The memory of a large broadcast, unless it has no limit.
-    pub(crate) reserved: Option<BroadcastBytes>,
+    pub(crate) reserved: Option<Reservation>,
     pub(crate) when_alone: WhenAlone,
     /// Tells the caller whether the broadcast has spread.
     pub(crate) responder: ResponseSender<Result<(), NotSent>>,

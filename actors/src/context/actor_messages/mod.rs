@@ -21,7 +21,7 @@ mod node_state;
 mod replicator;
 mod transport;
 
-pub(crate) use self::broadcast_queue::{BroadcastRequest, RelayHeader, ToQueue, WhenAlone};
+pub(crate) use self::broadcast_queue::{BroadcastRequest, RelayHeader, Reservation, ToQueue, WhenAlone};
 pub(crate) use self::delegates::{AdmissionOrigin, Backlog, SharedStateRegistration, ToDelegates};
 pub(crate) use self::failure_detector::{AfterPing, ClosedStream, ToDetector};
 pub(crate) use self::node_state::{FailedProbe, OwnUpdate, ToState};

@@ -9,9 +9,9 @@ use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::message::UserBroadcast;
 
 use super::BroadcastQueue;
+use crate::context::actor_messages::Reservation;
 use crate::context::queued_broadcast::QueuedBroadcast;
 use crate::messaging::broadcasts::encode_for_link;
-use crate::messaging::send_queues::budget::BroadcastBytes;
 use crate::messaging::send_queues::delivery::{BroadcastFanout, DeliveryReport};
 use crate::messaging::send_queues::{MessageKind, OutboundMessage, WhenFull, losses};
 use crate::public_types::NotSent;
@@ -47,7 +47,7 @@ impl BroadcastQueue {
         name: Option<Arc<str>>,
         replaces: &[String],
         message: UserBroadcast,
-        reserved: Option<BroadcastBytes>,
+        reserved: Option<Reservation>,
         responder: ResponseSender<Result<(), NotSent>>,
     ) {
         let node = &self.node;

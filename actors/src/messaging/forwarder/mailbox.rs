@@ -133,12 +133,12 @@ pub(super) struct Mailbox<M: Message + 'static, F> {
     target: F,
     /// The messages that have been read from `receiver`, but not forwarded.
     buffered: VecDeque<PendingMessage<M, SendStamp>>,
-    backlog: Option<Backlog>,
+    backlog: Option<MailboxBacklog>,
 }
 
 /// actix does not reveal the length of a mailbox, so only a *spill*, which empties it, shows what `do_send` has added.
 /// A spill also makes room for `try_send`. The spills therefore become rarer unless they find more than the capacity.
-struct Backlog {
+struct MailboxBacklog {
     end: Waiting,
     spill_delay: Duration,
     spill_at: Instant,
@@ -226,7 +226,7 @@ impl<M: PeerMessage, F: Forward<M>> AnyMailbox for Mailbox<M, F> {
             backlog.spilled += 1;
         } else if let Some(end) = backlog_end {
             let spill_delay = FIRST_SPILL_DELAY;
-            self.backlog = Some(Backlog {
+            self.backlog = Some(MailboxBacklog {
                 end,
                 spill_delay,
                 spill_at: now() + spill_delay,

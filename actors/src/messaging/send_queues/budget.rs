@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use tokio::sync::Notify;
 
 use super::shares::{Usage, WhenFull};
+use crate::context::actor_messages::Reservation;
 
 /// The memory that a queued message needs beside its payload. It counts where no limit of messages applies.
 pub(crate) const ENTRY_BYTES: usize = 160;
@@ -38,18 +39,18 @@ impl Budgets {
     }
 
     /// Reserves the memory of a large broadcast, unless the limit is reached.
-    pub(crate) fn reserve_broadcast(self: &Arc<Self>, bytes: usize) -> Option<BroadcastBytes> {
+    pub(crate) fn reserve_broadcast(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
         let budget = &self.large_broadcasts;
         let used = budget.used();
         let usage = Usage { total: used, of_kind: used, of_handler: used };
         budget
             .try_reserve(bytes, usage, WhenFull::Fail)
-            .then(|| BroadcastBytes { budgets: self.clone(), bytes })
+            .then(|| Box::new(BroadcastBytes { budgets: self.clone(), bytes }) as Reservation)
     }
 }
 
 /// The reservation of a large broadcast, which lasts until it is dropped.
-pub(crate) struct BroadcastBytes {
+struct BroadcastBytes {
     budgets: Arc<Budgets>,
     bytes: usize,
 }

@@ -5,7 +5,8 @@ use std::sync::{Arc, Mutex};
 
 use memberlist_protocol::internal::{ignore_poison, lock};
 
-use super::budget::{BroadcastBytes, ENTRY_BYTES};
+use super::budget::ENTRY_BYTES;
+use crate::context::actor_messages::Reservation;
 use crate::messaging::message_bytes::MessageBytes;
 use crate::messaging::outcome::OutcomeSender;
 use crate::public_types::{AskError, Cause, NotSent};
@@ -103,7 +104,7 @@ fn precedence(outcome: Result<(), NotSent>) -> u8 {
 pub(crate) struct BroadcastFanout {
     /// The delivery outcome with the highest [`precedence`] so far.
     combined_outcome: Mutex<Option<Result<(), NotSent>>>,
-    _reserved: Option<BroadcastBytes>,
+    _reserved: Option<Reservation>,
     is_cancelled: AtomicBool,
     /// `None` once the result has been reported.
     responder: Mutex<Option<ResponseSender<Result<(), NotSent>>>>,
@@ -113,7 +114,7 @@ impl BroadcastFanout {
     /// Creates the tracker for a broadcast that is sent to each member separately. The combined result is sent to
     /// `responder`.
     pub(crate) fn new(
-        reserved: Option<BroadcastBytes>,
+        reserved: Option<Reservation>,
         responder: ResponseSender<Result<(), NotSent>>,
     ) -> Arc<Self> {
         Arc::new(Self {

@@ -1,5 +1,5 @@
 //! Per-kind flow control. A peer pauses a message kind when its handler's queue is full. Messages of that
-//! kind are then [held](super::lines), and so are the later messages for the same actor.
+//! kind are then [held](super::order), and so are the later messages for the same actor.
 //!
 //! In this module, a `kind` is a [`HandlerName`] in its wire form, so each numbered handler is paused separately.
 
