@@ -111,12 +111,15 @@ fn deliver_from<M: PeerMessage>(
     responder: Option<PeerResponder>,
 ) -> Receipt {
     let bytes = encoded(msg);
-    let incoming =
-        IncomingMessage { responder, ..IncomingMessage::new(from, M::KIND, Payload::Owned(bytes)) };
+    let incoming = IncomingMessage {
+        responder,
+        reliable: false,
+        ..IncomingMessage::new(from, M::KIND, Payload::Owned(bytes))
+    };
     node.deliver(incoming)
 }
 
-/// Delivers a one-way message.
+/// Delivers a one-way message as a datagram, which a full handler refuses.
 fn tell<M: PeerMessage>(node: &MessagingLocal, msg: &M) -> Receipt {
     deliver_from(node, &peer(), msg, None)
 }
