@@ -215,14 +215,14 @@ fn dead_peers_beyond_the_limit_of_dials_do_not_block_the_others() {
 }
 
 #[test]
-fn slow_handler_delays_only_its_own_kind_and_causes_no_suspicion() {
+fn slow_handler_delays_only_its_own_actor_and_causes_no_suspicion() {
     let memory = measure(|| {
         with_cluster(3, Config::lan(), 4, async |world| {
             let receiver = Receiver::default();
             let small = receiver.small.clone();
             let receiver = receiver.start();
-            world.nodes[0].serve::<Small>(receiver.clone().recipient()).unwrap().detach();
-            world.nodes[0].serve::<Slow>(receiver.recipient()).unwrap().detach();
+            world.nodes[0].serve::<Small>(receiver.recipient()).unwrap().detach();
+            world.nodes[0].serve::<Slow>(Receiver::default().start().recipient()).unwrap().detach();
             let mut told: Vec<_> = world.nodes.iter().map(|node| events(node, Replay::None)).collect();
             let peers: Vec<_> = world.nodes[1..].iter().map(|node| peer(node, &world.nodes[0])).collect();
             let mut sent = 0;
@@ -233,7 +233,7 @@ fn slow_handler_delays_only_its_own_kind_and_causes_no_suspicion() {
                     for _ in 0..20 {
                         waiting.push(peer.send(&Slow(Bytes::from_static(&[3; 10_000]))).unwrap());
                     }
-                    assert!(acknowledged(peer).await < ms(20), "other message kinds are not delayed");
+                    assert!(acknowledged(peer).await < ms(20), "other actors are not delayed");
                     sent += 1;
                 }
                 sleep(ms(900)).await;

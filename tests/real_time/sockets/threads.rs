@@ -13,8 +13,8 @@ use actix_memberlist::member_info::UpdateError;
 use actix_memberlist::peer_messages::Upload;
 use actix_memberlist::shared_values::Shared;
 use actix_memberlist::{
-    AskError, Broadcast, Cluster, Key, MemberEvent, NotSent, Peer, PeerMessage, Replay, Select, SharedValue,
-    Until,
+    AskError, Broadcast, Cause, Cluster, Key, MemberEvent, NotSent, Peer, PeerMessage, Replay, Select,
+    SharedValue, Until,
 };
 use futures_util::{Stream, StreamExt};
 use memberlist_tests::loopback::{WAIT_LIMIT, local, started};
@@ -357,7 +357,8 @@ fn request_times_out_while_the_thread_of_the_node_is_blocked() {
         while RELEASE.lock().expect("no panic").is_some() {
             sleep(ms(1)).await;
         }
-        assert_eq!(a.peers()[0].ask(&Answered(1), ms(20)).await, Err(AskError::Timeout));
+        let unsent = AskError::NotSent(NotSent::Never(Cause::Expired));
+        assert_eq!(a.peers()[0].ask(&Answered(1), ms(20)).await, Err(unsent));
         resume.send(()).expect("the receiver should be alive");
         assert_eq!(told.await, Ok(()));
         a.shutdown().await;
