@@ -10,13 +10,13 @@ use memberlist_tests::recorder::{Records, record_slowly};
 use memberlist_tests::{World, addr, ms, secs};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::work::{FOREVER, Item, TIMEOUT, with_workers};
+use super::work::{FOREVER, Item, TIMEOUT, after, with_workers};
 
 /// An actor on node 0, and its `Recipient` on node 1.
 struct Session {
     items: Records<Item>,
     recipient: Recipient<Item>,
-    _exposed: Exposed<Item>,
+    exposed: Exposed<Item>,
 }
 
 impl Session {
@@ -24,7 +24,7 @@ impl Session {
         let (items, actor) = record_slowly(delay);
         let exposed = world.nodes[0].expose(actor.recipient()).unwrap();
         let recipient = world.nodes[1].resolve(&exposed.address()).recipient().unwrap();
-        Self { items, recipient, _exposed: exposed }
+        Self { items, recipient, exposed }
     }
 }
 
@@ -53,7 +53,7 @@ async fn start_actor(world: &World, route: usize, delay: Duration) -> Session {
         1 => sender.resolve(&exposed.address()).recipient(),
         _ => services.recipient("items", TIMEOUT),
     };
-    Session { items, recipient: recipient.unwrap(), _exposed: exposed }
+    Session { items, recipient: recipient.unwrap(), exposed }
 }
 
 #[test]
@@ -183,6 +183,31 @@ fn steady_feed_to_stuck_actors_does_not_delay_a_healthy_address() {
         }
         sleep(ms(100)).await;
         assert_eq!(healthy.items.borrow().len(), 4000);
+    });
+}
+
+#[test]
+fn first_request_to_an_actor_is_quick_beside_many_stuck_actors_and_a_steady_stream() {
+    with_workers(async |world, _| {
+        let stuck: Vec<_> = (0..100).map(|_| Session::start(world, FOREVER)).collect();
+        for session in &stuck {
+            send(&session.recipient, 2000);
+        }
+        sleep(secs(5)).await;
+
+        // The stream always has a message in flight.
+        let peer = world.peer(1, 0);
+        set_round_trip(&world.network, addr(0), Some(ms(20)));
+        let stream = async {
+            for _ in 0..100 {
+                peer.send(&Item(0)).unwrap();
+                sleep(ms(10)).await;
+            }
+        };
+        let quiet = Session::start(world, Duration::ZERO);
+        let remote = world.nodes[1].resolve(&quiet.exposed.address());
+        let ((), response) = tokio::join!(stream, after(ms(200), remote.ask(&Item(0), ms(100))));
+        assert_eq!(response, Ok(()));
     });
 }
 

@@ -61,7 +61,7 @@ pub(super) struct PeerActors {
     by_handler: SortedMap<HandlerName<'static>, Actor>,
     /// The open questions. The first `written` of them have been sent.
     questions: VecDeque<HandlerName<'static>>,
-    written: usize,
+    pub(super) written: usize,
 }
 
 impl PeerActors {
@@ -134,10 +134,11 @@ impl Link {
 
     pub(crate) fn apply_answers(&self, core: &Core, frames: &[ActorFrame<'_>]) -> Result<(), InvalidAck> {
         self.update(core, |state, ended| {
-            state.lines.must_release = true;
+            state.lines.news += frames.len();
             for frame in frames {
                 let ActorFrame::Answer(answer) = *frame else {
                     state.actors.forget_answers();
+                    state.lines.must_release = true;
                     continue;
                 };
                 let handler = state.actors.record(answer)?;

@@ -48,8 +48,8 @@ pub(super) struct Lines {
     pub(super) awaits_acknowledgement: bool,
     /// Whether something has changed that may let a held message go.
     pub(super) must_release: bool,
-    /// The number of messages that have ended since the last release, and that a line may wait for.
-    pub(super) ended: usize,
+    /// The number of acknowledgements and answers since the first one that a line may wait for.
+    pub(super) news: usize,
 }
 
 /// A handler's number and the address of its KIND, because each message of a flood would otherwise compare text.
@@ -123,7 +123,7 @@ impl Lines {
     #[inline(never)]
     pub(super) fn note_end(&mut self, message: &EndedMessage) {
         let line = self.by_handler.get_mut(&message.handler);
-        self.ended += usize::from(line.is_some() || self.awaits_acknowledgement);
+        self.news += usize::from(line.is_some() || self.awaits_acknowledgement || self.news > 0);
         let Some(line) = line else { return };
         line.on_bulk -= usize::from(message.blocks_main);
         *self.acknowledged.entry(window_key(message.handler)).or_default() +=

@@ -119,12 +119,13 @@ impl LinkState {
             || in_flight < FIRST_WINDOW + acknowledged() / 2
     }
 
-    /// Returns whether to release now. That visits every line, so with many lines it waits for further acknowledgements
-    /// if the main connection expects any.
+    /// Returns whether to release now. That visits every line, so with many lines it waits for half of the
+    /// acknowledgements and answers that are on their way, which takes at most a round trip.
     #[inline]
     pub(super) fn is_release_due(&self) -> bool {
-        let Lines { must_release, ended, ref by_handler, .. } = self.lines;
-        must_release || ended > 0 && (ended >= by_handler.len() / 8 || self.queue.is_empty(Carrier::Main))
+        let Lines { must_release, news, ref by_handler, .. } = self.lines;
+        let expected = || self.queue.in_flight(Lane::Ordered, u64::MAX) + self.actors.written;
+        must_release || news > 0 && news >= expected().min(by_handler.len() / 4)
     }
 
     /// Takes the unsent messages back into their lines, because one of them must wait after all.
@@ -174,7 +175,7 @@ impl LinkState {
     /// Moves every held message that need not wait any longer into its lane, in the order of sending.
     pub(super) fn release(&mut self) {
         self.lines.must_release = false;
-        self.lines.ended = 0;
+        self.lines.news = 0;
         self.lines.awaits_acknowledgement = false;
         let mut earlier = self.survey_lines();
 
@@ -204,8 +205,8 @@ impl LinkState {
         }
 
         self.lines.by_handler.retain(|_, line| !line.held.is_empty() || line.on_bulk > 0);
-        self.lines.busy = ActorSet::default();
-        for line in self.lines.by_handler.values() {
+        self.lines.busy = earlier.held;
+        for line in self.lines.by_handler.values().filter(|line| line.on_bulk > 0) {
             self.lines.busy.insert(line.actor);
         }
     }
