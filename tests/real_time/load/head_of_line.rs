@@ -218,6 +218,8 @@ fn dead_peers_beyond_the_limit_of_dials_do_not_block_the_others() {
 fn slow_handler_delays_only_its_own_actor_and_causes_no_suspicion() {
     let memory = measure(|| {
         with_cluster(3, Config::lan(), 4, async |world| {
+            // The first message for a starting replica waits a round trip to learn that its type is served.
+            world.all_serve().await;
             let receiver = Receiver::default();
             let small = receiver.small.clone();
             let receiver = receiver.start();
@@ -233,7 +235,8 @@ fn slow_handler_delays_only_its_own_actor_and_causes_no_suspicion() {
                     for _ in 0..20 {
                         waiting.push(peer.send(&Slow(Bytes::from_static(&[3; 10_000]))).unwrap());
                     }
-                    assert!(acknowledged(peer).await < ms(20), "other actors are not delayed");
+                    let latency = acknowledged(peer).await;
+                    assert!(latency < ms(20), "message {sent} to another actor has taken {latency:?}");
                     sent += 1;
                 }
                 sleep(ms(900)).await;
