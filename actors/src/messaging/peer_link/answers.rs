@@ -1,7 +1,10 @@
 //! Answers a peer's questions about the actors behind this node's handlers.
 
 use std::pin::Pin;
-use std::task::Context;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
+use std::task::{Context, Wake, Waker};
 
 use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::link::{ActorFrame, ServedBy};
@@ -17,6 +20,20 @@ pub(super) struct Answers {
     unsent: Vec<ActorFrame<'static>>,
     /// Completes when the answers may have become wrong. `None` while the peer has none.
     outdated: Option<Pin<Box<OwnedNotified>>>,
+    /// The waker with which `outdated` is pending. Polling that future for each write would cost a lock.
+    registered: Option<Arc<FlaggingWaker>>,
+}
+
+struct FlaggingWaker {
+    is_woken: AtomicBool,
+    task: Waker,
+}
+
+impl Wake for FlaggingWaker {
+    fn wake(self: Arc<Self>) {
+        self.is_woken.store(true, SeqCst);
+        self.task.wake_by_ref();
+    }
 }
 
 impl Answers {
@@ -41,12 +58,21 @@ impl Answers {
         self.unsent.len()
     }
 
-    /// Returns the frames for the peer. Wakes the task when there is another.
+    /// Returns the frames for the peer. Wakes `task` when there is another.
     #[inline]
-    pub(super) fn take_frames(&mut self, cx: &mut Context<'_>) -> Option<Vec<ActorFrame<'static>>> {
-        if self.outdated.as_mut()?.as_mut().poll(cx).is_ready() {
-            self.outdated = None;
-            self.unsent.push(ActorFrame::Changed);
+    pub(super) fn take_frames(&mut self, task: &Waker) -> Option<Vec<ActorFrame<'static>>> {
+        let outdated = self.outdated.as_mut()?;
+        let is_pending =
+            |waker: &Arc<FlaggingWaker>| waker.task.will_wake(task) && !waker.is_woken.load(SeqCst);
+        if !self.registered.as_ref().is_some_and(is_pending) {
+            let waker = Arc::new(FlaggingWaker { is_woken: AtomicBool::new(false), task: task.clone() });
+            if outdated.as_mut().poll(&mut Context::from_waker(&waker.clone().into())).is_pending() {
+                self.registered = Some(waker);
+            } else {
+                self.outdated = None;
+                self.registered = None;
+                self.unsent.push(ActorFrame::Changed);
+            }
         }
         Some(std::mem::take(&mut self.unsent)).filter(|frames| !frames.is_empty())
     }

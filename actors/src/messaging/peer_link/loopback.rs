@@ -4,7 +4,7 @@
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Poll, Waker};
 use std::time::Instant;
 
 use memberlist_protocol::link::{Carrier, Lane};
@@ -132,7 +132,7 @@ impl<'a> Loopback<'a> {
         // Discard the reports of type mismatches, because this node has already logged both types.
         self.received_types.send_mismatches(|_| ());
         self.apply_flow_control(waker);
-        if let Some(answers) = self.answers.borrow_mut().take_frames(&mut Context::from_waker(waker)) {
+        if let Some(answers) = self.answers.borrow_mut().take_frames(waker) {
             // Cannot fail, because these answers belong to the link's own questions.
             let _ = self.link.apply_answers(&self.node.core, &answers);
         }

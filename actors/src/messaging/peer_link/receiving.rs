@@ -169,7 +169,7 @@ impl LinkEnd for ReceivingEnd {
         // Report the message types that differ from those of the handlers.
         self.connection.types.send_mismatches(|frame| frame.write(out.frames()));
 
-        for frame in self.answers.take_frames(cx).unwrap_or_default() {
+        for frame in self.answers.take_frames(cx.waker()).unwrap_or_default() {
             frame.write(out.frames());
         }
         if let Some(token) = self.pending_pong.take() {
