@@ -85,8 +85,8 @@ impl Cluster {
     }
 
     /// Adds a condition that must pass before [`readiness`](Self::readiness) reports "ready", for example
-    /// that a cache is warm or a Raft voter has caught up. Shared values, keyed actors and the session store have the
-    /// option [`with_readiness_check`](crate::MapOptions::with_readiness_check) instead.
+    /// that a cache is warm or a Raft voter has caught up. Shared values, keyed actors and the session store add
+    /// their own checks.
     ///
     /// Until the check has passed, the replica gets keyed actors, singletons and jobs only if no other replica can take
     /// them.

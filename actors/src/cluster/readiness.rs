@@ -14,7 +14,7 @@ use memberlist_protocol::internal::{lock, panic_error};
 use tokio::time::sleep;
 
 use crate::cluster::life::Stage;
-use crate::cluster::readiness_checks::{CheckProgress, CheckStage};
+use crate::cluster::readiness_checks::{CheckProgress, CheckStage, has_ready_peer};
 use crate::cluster::{Cluster, WeakCluster};
 use crate::joining::attempts::SLOW_START_THRESHOLD;
 use crate::public_types::JoinState;
@@ -89,22 +89,22 @@ fn evaluate(cluster: &Cluster) -> Readiness {
 
     let checks = &cluster.node().checks;
     // `run` returns the descriptions of the checks that have not passed yet.
-    let mut awaited = checks.run(CheckStage::BeforeWork);
+    let mut awaited = checks.run(CheckStage::BeforeWork, &cluster.view());
     if stage == Stage::Starting {
         awaited.push(STARTUP.to_owned());
     }
     // The checks that wait for work run last. An ineligible replica has no work to wait for, so they would pass too
     // early.
     if awaited.is_empty() {
-        awaited = checks.run(CheckStage::AfterWork);
+        awaited = checks.run(CheckStage::AfterWork, &cluster.view());
     }
 
-    log_progress(cluster, &awaited);
+    record_progress(cluster, &awaited);
     if awaited.is_empty() { Readiness::Ready } else { Readiness::Waiting(awaited) }
 }
 
-/// Logs once that the replica is ready, and once what it waits for if its start is slow.
-fn log_progress(cluster: &Cluster, awaited: &[String]) {
+/// Records the first readiness. Logs once that the replica is ready, and once what it waits for if its start is slow.
+fn record_progress(cluster: &Cluster, awaited: &[String]) {
     let mut progress = lock(&cluster.node().checks.progress);
     if *progress == CheckProgress::WasReady {
         return;
@@ -112,6 +112,7 @@ fn log_progress(cluster: &Cluster, awaited: &[String]) {
 
     if awaited.is_empty() {
         *progress = CheckProgress::WasReady;
+        cluster.node().checks.remove_defaults();
         let uptime = Duration::from_millis(cluster.node().core.clock.read());
         tracing::info!(node = %cluster.view().local().name(), after = ?uptime, "this replica is ready");
         return;
@@ -159,7 +160,7 @@ pub fn peek_eligibility(cluster: &Cluster) -> Eligibility {
     // was never ready must not become more eligible when its shutdown begins.
     if !cluster.join_state().is_ready() {
         Eligibility::Joining
-    } else if cluster.node().checks.are_blocking_work() {
+    } else if checks_block_work(cluster) {
         // The application may have no probe that would run the checks.
         start_polling(cluster);
         Eligibility::Starting
@@ -172,6 +173,28 @@ pub fn peek_eligibility(cluster: &Cluster) -> Eligibility {
     } else {
         Eligibility::Eligible
     }
+}
+
+/// Returns whether a pending check keeps the replica from getting work. A default check takes away no work, because the
+/// work itself may have opened the component that the check waits for.
+pub(crate) fn checks_block_work(cluster: &Cluster) -> bool {
+    let checks = cluster.node().checks.of_stage(CheckStage::BeforeWork);
+    checks
+        .iter()
+        .any(|check| !check.is_default || (!was_eligible(cluster) && has_ready_peer(check, &cluster.view())))
+}
+
+fn was_eligible(cluster: &Cluster) -> bool {
+    // The application may have created its `GracefulShutdown` after the node had begun to serve.
+    cluster.node().core.intake.has_started() && cluster.node().life.borrow().startup != Stage::Starting
+}
+
+/// Returns whether the replica has been ready. The application may have no probe, so this includes a serving replica
+/// that waits for nothing.
+pub(super) fn was_ready(cluster: &Cluster) -> bool {
+    let checks = &cluster.node().checks;
+    let progress = *lock(&checks.progress);
+    progress == CheckProgress::WasReady || (was_eligible(cluster) && checks.is_empty())
 }
 
 /// Polls the pending checks, because the application may have no readiness probe.
@@ -237,7 +260,7 @@ impl Poller {
 fn run_checks(cluster: &Cluster) -> bool {
     let node = cluster.node();
     if node.stage() != Stage::Serving {
-        let failed = node.checks.run(CheckStage::BeforeWork);
+        let failed = node.checks.run(CheckStage::BeforeWork, &cluster.view());
         return !failed.is_empty();
     }
 

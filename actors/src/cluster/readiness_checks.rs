@@ -2,14 +2,18 @@
 //!
 //! Most checks must pass before the replica gets work, but some checks wait for that work to arrive; see
 //! [`CheckStage`].
+//!
+//! A *default* check is one that the application has not asked for. It stops a bad release from replacing replicas that
+//! work, so it counts only beside a ready peer, and ends with the first readiness.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use memberlist_protocol::internal::lock;
+use memberlist_protocol::membership::{Phase, View};
 
-use crate::public_types::readiness::ReadinessCheck;
+use crate::public_types::readiness::{DRAIN_TAG, ReadinessCheck};
 
 #[derive(Default)]
 pub(crate) struct ReadinessChecks {
@@ -48,8 +52,8 @@ pub(super) enum CheckProgress {
 
 /// A check that fails for as long as this value exists.
 pub(super) struct Placeholder<'a> {
-    checks: &'a ReadinessChecks,
-    check: ReadinessCheck,
+    pub(super) checks: &'a ReadinessChecks,
+    pub(super) check: ReadinessCheck,
 }
 
 impl Drop for Placeholder<'_> {
@@ -59,40 +63,57 @@ impl Drop for Placeholder<'_> {
 }
 
 impl ReadinessChecks {
+    /// Adds a check, unless it is a default check and the replica has been ready.
     pub(super) fn add(&self, check: ReadinessCheck) {
-        lock(&self.pending).push(check);
+        let progress = lock(&self.progress);
+        if !check.is_default || *progress != CheckProgress::WasReady {
+            lock(&self.pending).push(check);
+        }
     }
 
-    pub(super) fn add_placeholder(&self, description: &str) -> Placeholder<'_> {
-        let check = ReadinessCheck::new(description, || false);
-        self.add(check.clone());
-        Placeholder { checks: self, check }
-    }
-
-    /// Adds a check in place of those with the same description, so that repeated calls do not grow the list.
+    /// Adds a check in place of those with the same description, so that repeated calls do not grow the list. A default
+    /// check replaces no strict check.
     pub(super) fn replace(&self, check: ReadinessCheck) {
-        let mut pending = lock(&self.pending);
-        pending.retain(|other| other.description() != check.description());
-        pending.push(check);
+        self.add(check.clone());
+        let is_replaced = |other: &ReadinessCheck| {
+            other.description() == check.description() && (other.is_default || !check.is_default)
+        };
+        lock(&self.pending).retain(|other| other.is(&check) || !is_replaced(other));
     }
 
-    /// Returns whether a pending check keeps the replica from getting work.
-    pub(crate) fn are_blocking_work(&self) -> bool {
-        lock(&self.pending).iter().any(|check| CheckStage::of(check) == CheckStage::BeforeWork)
+    pub(super) fn is_empty(&self) -> bool {
+        lock(&self.pending).is_empty()
+    }
+
+    pub(super) fn remove_defaults(&self) {
+        lock(&self.pending).retain(|check| !check.is_default);
+    }
+
+    /// Returns the pending checks of one stage.
+    pub(super) fn of_stage(&self, stage: CheckStage) -> Vec<ReadinessCheck> {
+        lock(&self.pending).iter().filter(|check| CheckStage::of(check) == stage).cloned().collect()
     }
 
     /// Runs the pending checks of one stage. Removes the checks that pass, and returns the descriptions of the checks
-    /// that fail.
-    pub(super) fn run(&self, stage: CheckStage) -> Vec<String> {
+    /// that hold the replica back.
+    pub(super) fn run(&self, stage: CheckStage, view: &View) -> Vec<String> {
         // The checks call application code, so run them without holding the lock.
-        let mut checks = lock(&self.pending).clone();
-        checks.retain(|check| CheckStage::of(check) == stage);
-        let (passed, failed): (Vec<_>, Vec<_>) = checks.into_iter().partition(ReadinessCheck::passes);
+        let (passed, mut failed): (Vec<_>, Vec<_>) =
+            self.of_stage(stage).into_iter().partition(ReadinessCheck::passes);
 
         if !passed.is_empty() {
             let has_passed = |check: &ReadinessCheck| passed.iter().any(|other| other.is(check));
             lock(&self.pending).retain(|check| !has_passed(check));
         }
+        failed.retain(|check| !check.is_default || has_ready_peer(check, view));
         failed.iter().map(ReadinessCheck::describe_failure).collect()
     }
+}
+
+/// Returns whether a peer could serve in place of a replica that fails `check`.
+pub(super) fn has_ready_peer(check: &ReadinessCheck, view: &View) -> bool {
+    view.alive().any(|member| {
+        let is_serving = member.phase() == Phase::Serving && !member.tags().contains_key(DRAIN_TAG);
+        is_serving && member.id != view.local().id && (check.may_be_ready)(&member.id)
+    })
 }

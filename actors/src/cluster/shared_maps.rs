@@ -31,6 +31,9 @@ impl Cluster {
     /// shortens the wait to one second. The wait to found a cluster adds up to 30 s, and loading the map's file adds
     /// its own time.
     ///
+    /// If the replica has not been ready yet, it stays unready until the map is synced, or until no peer is ready. A
+    /// release that cannot hold the entries therefore does not replace the replicas that have them.
+    ///
     /// Give every replica the same seeds, including the first replica. If a node's only seed is the node
     /// itself, opening a value waits until three seconds after startup. This delay gives existing peers time
     /// to find the node if it has just restarted. A node without any seeds assumes that it is the first node
@@ -40,7 +43,7 @@ impl Cluster {
     /// # use std::time::Duration;
     /// # use actix_memberlist::{Cluster, MapOptions, ShareError};
     /// # async fn example(node: Cluster) -> Result<(), ShareError> {
-    /// let options = MapOptions::new().ttl(Duration::from_secs(1800)).with_readiness_check();
+    /// let options = MapOptions::new().ttl(Duration::from_secs(1800));
     /// let sessions = node.shared_map_with::<String, u64>("sessions", options).await?;
     /// sessions.insert("token".into(), 42)?;
     /// assert_eq!(sessions.get("token"), Some(42));
@@ -69,11 +72,8 @@ impl Cluster {
         }
 
         // Remove the readiness check from the options, because all calls that open one map must have equal options.
-        let has_check = std::mem::take(&mut options.has_readiness_check);
+        let mode = std::mem::take(&mut options.check_mode);
         let open = self.open_map(name, options);
-        if !has_check {
-            return open.await;
-        }
 
         // Keep the replica unready until the map is open and synced.
         let description = format!("the shared value {name:?}");
@@ -81,7 +81,7 @@ impl Cluster {
             let local_map = map.local_map().clone();
             ReadinessCheck::new(&description, move || !local_map.awaits_sync())
         };
-        open_with_check(self, &description, Box::pin(open), build_check).await
+        open_with_check(self, mode, &description, Box::pin(open), build_check).await
     }
 
     /// Opens the replicated set called `name`. See [`shared_map_with`](Self::shared_map_with) for the initial

@@ -1,6 +1,7 @@
 //! The progress of a node's join.
 
 use crate::cluster::Cluster;
+use crate::cluster::readiness::checks_block_work;
 
 pub use crate::joining::decision::{Basis, Decision};
 pub use crate::joining::health::{DNS_ADVICE, JoinHealth, OddSide, START_PERIOD};
@@ -30,7 +31,7 @@ pub fn is_new(cluster: &Cluster) -> bool {
 /// Returns whether the node must give up its work, because it has not found its cluster.
 pub fn is_barred_from_work(cluster: &Cluster) -> bool {
     let node = cluster.node();
-    let has_pending_checks = node.checks.are_blocking_work();
+    let has_pending_checks = checks_block_work(cluster);
     node.joining.attempts.is_barred_from_work(has_pending_checks)
 }
 

@@ -8,7 +8,6 @@ use crate::{MapOptions, SharedMap};
 pub use memberlist_protocol::sync::lww_map::Write;
 pub use memberlist_protocol::sync::lww_map::eviction::{Policy, Rank};
 
-pub use crate::cluster::checked_open::open_with_check;
 pub use crate::maps::handles::LocalCopy;
 
 /// Fetches the latest writes from every reachable holder. The report's `confirmed` lists the holders whose writes were

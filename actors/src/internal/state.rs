@@ -10,9 +10,12 @@ use crate::member_info::UpdateError;
 use crate::runtime::now;
 use crate::{Cluster, Stopped, View};
 
+pub use crate::cluster::checked_open::{add_check, open_with_check};
 pub use crate::cluster::probes::{ProbeResponse, liveness};
 pub use crate::cluster::readiness::{eligibility, is_drained, is_stopping, peek_eligibility, stage_changed};
-pub use crate::public_types::readiness::{DRAIN_TAG, Eligibility, needing_work, with_obstacle};
+pub use crate::public_types::readiness::{
+    CheckMode, DRAIN_TAG, Eligibility, needing_work, with_obstacle, with_peer_filter,
+};
 pub use crate::runtime::rewritten_sources::SourceProblems;
 
 /// Returns the node's [`Config::max_message_size`](crate::Config::max_message_size).

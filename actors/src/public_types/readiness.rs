@@ -4,6 +4,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use memberlist_protocol::membership::NodeId;
+
 use crate::public_types::join_state::JoinState;
 
 /// The tag that marks a node as drained, which means that it should get no work.
@@ -68,6 +70,18 @@ impl fmt::Display for Readiness {
     }
 }
 
+/// Whether a component, such as a shared map, keeps its replica unready until it has its data.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum CheckMode {
+    /// Only before the replica's first readiness, and only while the replica knows a ready peer.
+    #[default]
+    Default,
+    /// Always, as `with_readiness_check` requests.
+    Strict,
+    /// Never, as `without_readiness_check` requests.
+    Off,
+}
+
 /// A startup condition for readiness; see
 /// [`Cluster::add_readiness_check`](crate::Cluster::add_readiness_check). The node does not report itself as
 /// ready until the condition has been true at least once.
@@ -86,6 +100,10 @@ pub struct ReadinessCheck {
     obstacle: Arc<dyn Fn() -> Option<String> + Send + Sync>,
     /// Whether the check waits for work that only an eligible replica gets.
     pub(crate) needs_work: bool,
+    /// Whether the check was added with [`CheckMode::Default`].
+    pub(crate) is_default: bool,
+    /// Returns false for a serving peer that is known to be unready.
+    pub(crate) may_be_ready: Arc<dyn Fn(&NodeId) -> bool + Send + Sync>,
 }
 
 /// Marks a check as one that waits for the replica's share of the work. Eligibility does not wait for such a
@@ -102,6 +120,15 @@ pub fn with_obstacle(
     ReadinessCheck { obstacle: Arc::new(obstacle), ..check }
 }
 
+/// Tells a default check which serving peers may be ready. A replica is serving before its checks that
+/// [need work](needing_work) have passed, so two replicas that fail such a check would otherwise hold each other back.
+pub fn with_peer_filter(
+    check: ReadinessCheck,
+    may_be_ready: impl Fn(&NodeId) -> bool + Send + Sync + 'static,
+) -> ReadinessCheck {
+    ReadinessCheck { may_be_ready: Arc::new(may_be_ready), ..check }
+}
+
 impl ReadinessCheck {
     /// Creates a readiness check. In the output of a readiness probe, `description` appears after the words
     /// "waiting for", as in "waiting for the database".
@@ -116,6 +143,8 @@ impl ReadinessCheck {
             condition: Arc::new(condition),
             obstacle: Arc::new(|| None),
             needs_work: false,
+            is_default: false,
+            may_be_ready: Arc::new(|_| true),
         }
     }
 

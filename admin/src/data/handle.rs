@@ -28,7 +28,7 @@ use super::exposed_map::ExposedMap;
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 /// let node = ClusterBuilder::from_env()?.start().await?;
 /// let server = AdminServer::start(&node)?;
-/// let options = MapOptions::new().with_readiness_check();
+/// let options = MapOptions::new();
 /// let flags = node.shared_map_with::<String, bool>("flags", options).await?;
 /// server.admin().data().expose_map(&flags);
 /// # Ok(())

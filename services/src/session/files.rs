@@ -49,7 +49,7 @@ impl<'o> Files<'o> {
     /// Returns the options that save one of the store's shared values in the file `NAME.extension`.
     pub(super) fn map_options(&self, extension: &'static str) -> MapOptions {
         let options = match self.place {
-            Place::Nowhere => return MapOptions::new(),
+            Place::Nowhere => return MapOptions::new().without_readiness_check(),
             Place::Directory(dir) => {
                 let file_name = format!("{}.{extension}", escape(self.store_name));
                 MapOptions::new().persist(dir.join(file_name))
@@ -59,7 +59,7 @@ impl<'o> Files<'o> {
                 actix_memberlist::internal::with_memory_file(options.clone(), extension)
             }
         };
-        with_journal_from(options, JOURNAL_FROM)
+        with_journal_from(options, JOURNAL_FROM).without_readiness_check()
     }
 }
 

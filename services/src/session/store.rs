@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use actix_memberlist::internal::{open_with_check, with_view};
+use actix_memberlist::internal::{CheckMode, open_with_check, with_view};
 use actix_memberlist::shared_values::SyncState;
 use actix_memberlist::{Cluster, MemberState, ReadinessCheck, SendError};
 use serde::Serialize;
@@ -91,7 +91,7 @@ impl ClusterSessionStore {
 
         let description = options.readiness_description();
         let start = Box::pin(Self::start(node, options));
-        open_with_check(node, &description, start, |store| store.into()).await
+        open_with_check(node, CheckMode::Strict, &description, start, |store| store.into()).await
     }
 
     async fn start(node: &Cluster, options: SessionOptions) -> Result<Self, SessionError> {

@@ -24,6 +24,7 @@ mod flush;
 mod holders;
 mod journal;
 mod persistence;
+mod readiness;
 
 /// A timeout that is shorter than the push/pull interval.
 const REPLICATION_TIMEOUT: Duration = secs(1);

@@ -7,6 +7,7 @@ use std::time::Duration;
 use memberlist_protocol::sync::lww_map::eviction::Policy;
 
 use crate::public_types::ShareError;
+use crate::public_types::readiness::CheckMode;
 use crate::runtime::store::MapStore;
 #[cfg(feature = "testing")]
 use crate::runtime::store::MemoryStore;
@@ -46,7 +47,7 @@ pub struct MapOptions {
     pub(crate) confirms_when_saved: bool,
     /// The size from which a persistent map appends its changes to a journal, in bytes.
     pub(crate) journal_from: usize,
-    pub(crate) has_readiness_check: bool,
+    pub(crate) check_mode: CheckMode,
 }
 
 #[derive(Clone, Debug)]
@@ -71,7 +72,7 @@ impl MapOptions {
             expires_early: false,
             confirms_when_saved: false,
             journal_from: DEFAULT_JOURNAL_FROM,
-            has_readiness_check: false,
+            check_mode: CheckMode::Default,
         }
     }
 
@@ -189,10 +190,16 @@ impl MapOptions {
     /// Keeps the replica [unready](crate::Cluster::add_readiness_check) while the value opens, and then until it is
     /// [synced](crate::shared_values::SyncState::is_synced) or closed. No check remains if opening fails or is cancelled.
     ///
-    /// Use this option at startup. A replica that is already serving would give up its requests, keys and work
-    /// until the value is synced.
+    /// By default, that applies only before the replica's first readiness, and only while a peer is ready. With this
+    /// option, the replica also waits if no peer is ready, and a serving replica gives up its requests, keys and work.
     pub fn with_readiness_check(self) -> Self {
-        Self { has_readiness_check: true, ..self }
+        Self { check_mode: CheckMode::Strict, ..self }
+    }
+
+    /// Lets the replica become ready while the value is unsynced, for example because the value is only a cache. A
+    /// deploy can then lose entries.
+    pub fn without_readiness_check(self) -> Self {
+        Self { check_mode: CheckMode::Off, ..self }
     }
 
     pub(crate) fn check(&self) -> Result<(), ShareError> {
