@@ -37,7 +37,6 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(15);
 const REQUESTS_PER_SECOND: u32 = 500;
 
 const JOB_PERIOD: Duration = Duration::from_secs(10);
-const CART_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
 type HttpResult<T> = Result<T, (StatusCode, String)>;
 
@@ -127,12 +126,7 @@ async fn start(node: &Cluster) -> Result<Router, Box<dyn Error>> {
     let services = Services::start(node).await?;
     let limiter = services.rate_limiter("api", REQUESTS_PER_SECOND, Duration::from_secs(1)).start()?;
     let carts = services.keyed_on_threads(1, |services| {
-        services
-            .keyed("cart", async |_user| Ok(Cart::default()))
-            .handles::<CartRequest>()
-            .keep_state()
-            .keep_for(CART_LIFETIME)
-            .with_readiness_check()
+        services.keyed("cart", async |_user| Ok(Cart::default())).handles::<CartRequest>().keep_state()
     })?;
     services.schedule("report", Schedule::every(JOB_PERIOD)).start_on_thread(report).await?.detach();
 

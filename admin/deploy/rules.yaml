@@ -331,6 +331,13 @@ groups:
         annotations:
           summary: "{{ $value }} states of the keyed actors {{ $labels.name }} of {{ $labels.job }} have no backup"
           runbook: "memberlist doctor, then start or reconnect a second replica that hosts these actors"
+      - alert: MemberlistStatesNearlyFull
+        expr: max by (job, name) (memberlist_keyed_percent_full) >= 80
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "The keyed actors {{ $labels.name }} of {{ $labels.job }} use {{ $value }}% of a host's limit for kept states"
+          runbook: "memberlist actors, then raise max_keys and max_state_bytes, set keep_for, or add replicas"
       - alert: MemberlistSessionsEvicted
         # Every replica evicts the same sessions. The label `name` is the session store.
         expr: |

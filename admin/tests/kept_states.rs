@@ -21,6 +21,13 @@ struct Add;
 #[derive(Default, Serialize, Deserialize)]
 struct Cart {
     items: u32,
+    #[serde(default)]
+    last: Vec<Line>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Line {
+    item: u32,
 }
 
 impl Actor for Cart {
@@ -32,6 +39,7 @@ impl Handler<Add> for Cart {
 
     fn handle(&mut self, _: Add, _: &mut Context<Self>) -> u32 {
         self.items += 1;
+        self.last = vec![Line { item: self.items }];
         self.items
     }
 }
@@ -129,11 +137,25 @@ async fn unreadable_state_is_a_finding_until_it_is_deleted(cluster: TestCluster)
 }
 
 #[cluster_test]
-async fn erased_field_is_a_finding_for_a_minute(cluster: TestCluster) {
-    let [admin, _peer] = roll_back(&cluster, |cart| json!({ "items": cart.items, "coupon": 5 })).await;
+async fn host_is_a_finding_from_four_fifths_of_its_limit(cluster: TestCluster) {
+    cluster.start(1, async |node| builder(&node).await.keep_state().max_keys(100).start().unwrap()).await;
+    let admin = Admin::new(&cluster.node(0)).unwrap();
+    for (keys, expected) in [(79, &[][..]), (80, &["states_full"])] {
+        for key in 0..keys {
+            add(&cluster.app(0), &key.to_string()).await.unwrap();
+        }
+        cluster.run_for(secs(1)).await;
+        assert_eq!(findings(&admin).await, expected);
+    }
+}
+
+#[cluster_test]
+async fn change_that_would_erase_a_field_is_a_finding_for_a_minute(cluster: TestCluster) {
+    let newer = |cart: &Cart| json!({ "items": cart.items, "last": [{ "item": cart.items, "tax": 5 }] });
+    let [admin, _peer] = roll_back(&cluster, newer).await;
     assert_eq!(findings(&admin).await, [""; 0]);
 
-    assert_eq!(add(&cluster.app(0), "ann").await, Some(2));
+    assert_eq!(add(&cluster.app(0), "ann").await, None);
     cluster.run_for(secs(50)).await;
     assert_eq!(findings(&admin).await, ["erased_fields"]);
     cluster.run_for(secs(30)).await;

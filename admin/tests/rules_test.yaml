@@ -483,6 +483,21 @@ tests:
               runbook: "memberlist maps, then raise max_bytes or remove entries"
     promql_expr_test: [*one_alert, *is_over]
 
+  - name: nearly full hosts of kept states have one alert
+    interval: 1m
+    input_series:
+      - { series: 'memberlist_keyed_percent_full{job="m", instance="h1", name="cart"}', values: "79x4 80x9 79x30" }
+      - { series: 'memberlist_keyed_percent_full{job="m", instance="h2", name="cart"}', values: "79x4 80x9 79x30" }
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: MemberlistStatesNearlyFull
+        exp_alerts:
+          - exp_labels: { severity: warning, job: m, name: cart }
+            exp_annotations:
+              summary: "The keyed actors cart of m use 80% of a host's limit for kept states"
+              runbook: "memberlist actors, then raise max_keys and max_state_bytes, set keep_for, or add replicas"
+    promql_expr_test: [*one_alert, *is_over]
+
   - name: copies of a map differ
     interval: 1m
     input_series:

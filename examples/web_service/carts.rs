@@ -15,6 +15,9 @@ use crate::shop::{ASK_TIMEOUT, http_error};
 /// A cart is dropped after this time without a request.
 const LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
+/// A saved cart takes a tenth of the memory of a running one.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The total length of a cart's items. The whole cart is sent to its backup after each change.
 const MAX_BYTES: usize = 256 << 10;
 
@@ -77,11 +80,11 @@ impl Carts {
             .handles::<ListItems>()
             .keep_state()
             .keep_for(LIFETIME)
-            // The release that had no backups has handed carts off under this KIND.
+            .idle(IDLE_TIMEOUT)
+            // Earlier builds of this example have saved their carts under this KIND.
             .state_kind("shop.Cart/1")
             .max_keys(MAX_CARTS)
             .max_state_bytes(MAX_TOTAL_BYTES)
-            .with_readiness_check()
             .start()?;
         Ok(Self(carts))
     }

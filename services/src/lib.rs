@@ -9,7 +9,7 @@
 //! |---|---|---|
 //! | notify all nodes (pub/sub) | [`Services::topic`], then [`Topic::subscribe`] and [`Topic::publish`] | [`Topic::keep_last`] to replay recent messages |
 //! | list who is online (presence) | [`Topic::subscribe_as`] and [`Topic::presence`] | [`Services::watch`] to follow changes |
-//! | run one actor per key | [`Services::keyed`], then [`Keyed::at`] | [`KeyedBuilder::keep_state`] and [`KeyedBuilder::keep_for`] to keep state in a deploy or a crash; [`Services::keyed_on_threads`]; [`Services::keys`] on nodes that only send requests |
+//! | run one actor per key | [`Services::keyed`], then [`Keyed::at`] | [`KeyedBuilder::keep_state`] to keep state in a deploy or a crash; [`Services::keyed_on_threads`]; [`Services::keys`] on nodes that only send requests |
 //! | limit the rate of requests | [`Services::rate_limiter`], then [`check`](rate_limit::RateLimiter::check) | the middleware in [`rate_limit`] |
 //! | run a cron or interval job on one node | [`Services::schedule`] with a [`Schedule`] | [`ScheduleBuilder::progress_file`] to survive a full shutdown; [`Services::jobs`], [`Services::run_job`] and [`Services::pause_job`] for operators |
 //! | run a background loop on one node (leader election) | [`Services::while_claimed`] | [`Services::claim`] and [`Services::stand_by`] for an actor; [`Services::by_majority`] |

@@ -1,5 +1,4 @@
-//! An actix-web service whose carts run on `keyed_on_threads`. The carts have no backups, so they survive a deploy
-//! only by their handoff.
+//! An actix-web service whose carts run on `keyed_on_threads`.
 
 use std::error::Error;
 use std::time::Duration;
@@ -17,8 +16,7 @@ use serde::{Deserialize, Serialize};
 #[rtype(result = "Vec<String>")]
 struct Visit(Option<String>);
 
-#[derive(Default, Message, PeerMessage, Serialize, Deserialize)]
-#[rtype(result = "()")]
+#[derive(Default, Serialize, Deserialize)]
 struct Cart(Vec<String>);
 
 impl Actor for Cart {
@@ -61,10 +59,8 @@ pub async fn main() -> Result<(), Box<dyn Error>> {
     let node = ClusterBuilder::from_env()?.start().await?;
     let shutdown = GracefulShutdown::on_signal(&node)?;
     let carts = Services::start(&node).await?.keyed_on_threads(2, |services| {
-        let carts = services.keyed("cart", async |_| Ok(Cart::default())).handles::<Visit>();
-        carts.hand_over(std::mem::take, |cart, saved| *cart = saved)
+        services.keyed("cart", async |_| Ok(Cart::default())).handles::<Visit>().keep_state()
     })?;
-    node.add_readiness_check(&carts);
 
     let node = Data::new(node);
     let carts = Data::new(carts);

@@ -10,7 +10,7 @@ use actix_memberlist::testing::TestCluster;
 use actix_memberlist::{Cluster, PeerMessage};
 use actix_memberlist_services::rate_limit::RateLimiter;
 use actix_memberlist_services::{Keyed, KeyedBuilder, KeyedStats, Services};
-use memberlist_tests::{IMMEDIATE, cluster_test, ms, secs, wakeups_during};
+use memberlist_tests::{cluster_test, ms, secs, wakeups_during};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
@@ -145,25 +145,6 @@ async fn kept_states_expire_on_time_on_idle_hosts(cluster: TestCluster) {
     // A kept state outlasts the idle timeout by a sixteenth.
     cluster.run_for(secs(12) + 2 * TICK).await;
     assert_eq!(total(&cluster, |stats| stats.keys + stats.backups), 0);
-}
-
-#[cluster_test]
-async fn handed_over_states_expire_on_time_on_an_idle_host(cluster: TestCluster) {
-    let app = async |node: Cluster| {
-        let builder = counters(&node, IDLE).await;
-        builder.hand_over(|counter| counter.clone(), |counter, state| *counter = state).start().unwrap()
-    };
-    cluster.start(1, app).await;
-    assert_increments_to(&cluster, 1).await;
-    let expiry = Instant::now() + IDLE;
-    cluster.start(1, app).await;
-    cluster.terminate(0, secs(10)).await;
-
-    tokio::time::sleep_until(expiry - secs(1)).await;
-    assert_eq!(total(&cluster, |stats| stats.states), KEYS);
-    // A state travels with its age, so the latency of the handoff postpones its expiry.
-    cluster.run_for(secs(1) + IMMEDIATE + TICK).await;
-    assert_eq!(total(&cluster, |stats| stats.states), 0);
 }
 
 /// Starts three limiters that allow one request in each `period`, and lets them rest.

@@ -6,7 +6,6 @@ use actix::prelude::*;
 use actix_memberlist::internal::builder_from_variables;
 use actix_memberlist::prelude::*;
 use actix_memberlist::{Key, Keyring, Select};
-use actix_memberlist_services::KeyedBuilder;
 use actix_memberlist_services::prelude::*;
 use memberlist_tests::log::Log;
 use memberlist_tests::recorder::{Recorder, record};
@@ -160,15 +159,10 @@ fn keyed_actors_warn_of_an_ignored_option() {
         let services = Services::start(&world.nodes[0]).await.unwrap();
         let carts =
             |services: &Services, name| services.keyed(name, async |_| Ok(Cart::default())).idle(secs(60));
-        let hand_over =
-            |builder: KeyedBuilder<Cart>| builder.hand_over(|cart| Cart(cart.0), |cart, saved| *cart = saved);
-
         let cases = [
-            (hand_over(carts(&services, "a").keep_state()), "`keep_state`, which"),
-            (hand_over(carts(&services, "b")).keep_state(), "`hand_over`, which"),
-            (carts(&services.by_majority(), "c"), "`by_majority`"),
-            (carts(&services, "d").keep_state(), ""),
-            (hand_over(carts(&services, "e")), ""),
+            (carts(&services, "a").keep_state().keep_state(), "`keep_state`, which"),
+            (carts(&services.by_majority(), "b"), "`by_majority`"),
+            (carts(&services, "c").keep_state(), ""),
         ];
         for (builder, words) in cases {
             builder.start().unwrap();

@@ -29,6 +29,7 @@ pub use self::tasks::*;
 pub use crate::messaging::message_bytes::{MessageBytes, encode_message};
 pub use crate::public_types::embedded::{Embedded, Encoding};
 pub use crate::public_types::json::fields::{decode_value, unknown_fields};
+pub use crate::public_types::json::unknown::UnknownFields;
 pub use crate::public_types::peer_message::{decode_received, encode_in, encode_value, why_undecodable};
 pub use crate::public_types::readable::{check_later, write_faithfully};
 pub use memberlist_protocol::wire::native::encode_payload;

@@ -32,13 +32,12 @@ pub struct KeyedMetrics {
     /// The events are `started`, `failed_start`, `panicked`, `moved`, `replaced`, `stopped_late`, `refused_request`
     /// (including `NotHandled::Busy`), `overdue_request`, `register_error` (of the lease store), `lost_lease`,
     /// `lost_host`, `refused_key`, `failed_save`, `lost_slot`, `restarted`, `evicted_state` (an untouched state, at a
-    /// limit), `unreadable_state`, `erased_fields` (a write dropped unknown fields) and `unsaved_stop`. The event
+    /// limit), `unreadable_state`, `erased_fields` (a change was refused for that reason) and `unsaved_stop`. The event
     /// `lost_slot` means that both copies of a slot were gone.
     pub events: BTreeMap<&'static str, u64>,
     /// The number of lost actor states, by reason. The counts for `unconfirmed` and `unsaved` are upper bounds.
     pub lost_states: BTreeMap<&'static str, u64>,
-    /// The number of actor states that another node could not deserialize after this node handed them off.
-    /// The receiving node reports these states as lost.
+    /// The number of states that this node has refused to take from a peer that still uses `hand_over`.
     pub refused_states: u64,
     /// The number of states that this node owns with `keep_state`, and that have no backup.
     pub unprotected_states: u64,
@@ -47,6 +46,8 @@ pub struct KeyedMetrics {
     /// The size of all states that `keep_state` has saved on this node, including backups. This is the size that
     /// `max_state_bytes` limits.
     pub state_bytes: u64,
+    /// The share of `max_keys` or `max_state_bytes` that the changed states and their backups use, whichever is higher.
+    pub percent_full: u64,
     /// The number of this node's slots that lost both copies within the lifetime of a state, here or at an earlier
     /// owner.
     pub maybe_lost_slots: u64,
@@ -178,8 +179,7 @@ impl ByName<KeyedMetrics> {
         let mut counts = StateCounts::default();
         for keyed in self.read().values() {
             let uncertain = UNCERTAIN_REASONS.iter().filter_map(|reason| keyed.lost_states.get(reason));
-            // Refused states are not in this node's `lost_states`, because the receiving node reports them.
-            counts.lost += keyed.refused_states + keyed.lost_states.values().sum::<u64>();
+            counts.lost += keyed.lost_states.values().sum::<u64>();
             counts.uncertain += uncertain.sum::<u64>();
             counts.held += keyed.states;
         }

@@ -498,13 +498,16 @@ metrics_table! {
         Gauge "memberlist_keyed_keys" "" ["name"] "keys with an actor, a kept state or pending requests"
         Gauge "memberlist_keyed_requests" "" ["name"] "requests to keyed actors that are queued or being handled"
         Gauge "memberlist_keyed_states" "" ["name"] "states of keyed actors that a crash would lose"
-        Counter "memberlist_keyed_refused_states" "" ["name"] "handed-off states that the new owner could not read"
+        Counter "memberlist_keyed_refused_states" "" ["name"] "handed-off states that this node has refused"
     } = per_name(&metrics.keyed, |keyed| [keyed.keys, keyed.requests, keyed.states, keyed.refused_states]);
     {
         Gauge "memberlist_keyed_unprotected_states" "" ["name"] "kept states that have no backup"
         Gauge "memberlist_keyed_backups" "" ["name"] "kept states of which this node holds a backup"
         Gauge "memberlist_keyed_state_bytes" "bytes" ["name"] "size of the kept states and backups on this node"
-    } = per_name(&metrics.keyed, |keyed| [keyed.unprotected_states, keyed.backups, keyed.state_bytes]);
+        Gauge "memberlist_keyed_percent_full" "" ["name"] "share of the limits for kept states that is in use"
+    } = per_name(&metrics.keyed, |keyed| {
+        [keyed.unprotected_states, keyed.backups, keyed.state_bytes, keyed.percent_full]
+    });
     { Counter "memberlist_keyed_events" "" ["name", "event"] "starts, moves and failures of keyed actors" }
     = per_name(&metrics.keyed, |keyed| &keyed.events);
     { Counter "memberlist_keyed_lost_states" "" ["name", "reason"] "states of keyed actors that were lost" }

@@ -20,7 +20,6 @@ pub struct LeaveReport {
     ///
     /// - No node can take over the actor.
     /// - The timeout expires.
-    /// - The new owner cannot decode the state.
     ///
     /// The number is an upper bound if `uncertain_states` is not zero. Two leaving hosts may count the same state. A
     /// state that expires or is deleted is not counted as lost.

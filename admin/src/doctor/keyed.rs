@@ -7,6 +7,7 @@ use actix_memberlist::member_info::Name;
 use actix_memberlist::metrics::KeyedMetrics;
 
 use super::finding::{Finding, Kind, check_each, finding};
+use super::maps::NEARLY_FULL_PERCENT;
 use super::recent::Counters;
 
 /// Returns the findings about kept states that have no backup.
@@ -21,6 +22,14 @@ pub(super) fn unprotected(metrics_by_name: &BTreeMap<Name, KeyedMetrics>) -> Vec
     })
 }
 
+/// Returns the findings about hosts that will soon refuse new keys.
+pub(super) fn nearly_full(metrics_by_name: &BTreeMap<Name, KeyedMetrics>) -> Vec<Finding> {
+    check_each(Kind::StatesFull, metrics_by_name, |&KeyedMetrics { percent_full, .. }| {
+        (percent_full >= NEARLY_FULL_PERCENT)
+            .then(|| format!("uses {percent_full} % of the limit for kept states"))
+    })
+}
+
 /// Returns the findings about states that another release has written.
 pub(super) fn recent_findings(increase: &Counters) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -29,7 +38,8 @@ pub(super) fn recent_findings(increase: &Counters) -> Vec<Finding> {
         findings.push(finding(Kind::UnreadableStates, text));
     }
     if increase.erased_fields > 0 {
-        let text = "unknown fields of kept states were erased in the last minute";
+        let text =
+            "changes were refused in the last minute, because they would erase unknown fields of kept states";
         findings.push(finding(Kind::ErasedFields, text));
     }
     findings

@@ -83,8 +83,10 @@ pub(crate) enum Kind {
     UnprotectedStates,
     /// Kept states do not match the state type of the reporting node.
     UnreadableStates,
-    /// The reporting node has saved kept states without the fields that it does not know.
+    /// Changes of kept states would erase fields that the reporting node does not know.
     ErasedFields,
+    /// The kept states on the reporting node use most of a limit.
+    StatesFull,
     /// Messages are refused because two nodes have different versions of their type.
     MessageTypes,
     /// A shared map cannot be saved.
@@ -290,6 +292,7 @@ impl Kind {
                  `memberlist actors NAME KEY --delete`."
             }
             Self::ErasedFields => "The node's log names the fields. Deploy a release that knows them.",
+            Self::StatesFull => "Raise max_keys and max_state_bytes, set keep_for, or add replicas.",
             Self::MessageTypes => {
                 "Finish or roll back the deploy. To change a message type without failures, give it a new \
                  version and serve both versions."
@@ -320,7 +323,7 @@ pub(super) mod tests {
     use super::super::finding::{Finding, finding};
     use super::*;
 
-    pub(in crate::doctor) const NAMES: [(Kind, &str); 48] = [
+    pub(in crate::doctor) const NAMES: [(Kind, &str); 49] = [
         (Kind::Alone, "alone"),
         (Kind::Cut, "cut"),
         (Kind::Dead, "dead"),
@@ -359,6 +362,7 @@ pub(super) mod tests {
         (Kind::UnprotectedStates, "unprotected_states"),
         (Kind::UnreadableStates, "unreadable_states"),
         (Kind::ErasedFields, "erased_fields"),
+        (Kind::StatesFull, "states_full"),
         (Kind::MessageTypes, "message_types"),
         (Kind::MapFile, "map_file"),
         (Kind::MapFull, "map_full"),

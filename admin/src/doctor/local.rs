@@ -233,6 +233,7 @@ fn feature_findings(admin: &AdminState) -> Vec<Finding> {
     if view.alive_count() > 1 {
         findings.extend(keyed::unprotected(&metrics.keyed));
     }
+    findings.extend(keyed::nearly_full(&metrics.keyed));
     let increase = admin.recent().increase();
     findings.extend(keyed::recent_findings(&increase));
     findings.extend(maps::findings(&metrics.maps));

@@ -8,8 +8,8 @@ use actix_memberlist::metrics::MapMetrics;
 
 use super::finding::{Finding, Kind, check_each, finding, first_few, list_names};
 
-/// A map is reported as nearly full once it has used this percentage of its size budget.
-const NEARLY_FULL_PERCENT: u64 = 80;
+/// A map or a host of kept states is reported as nearly full once it has used this percentage of its limit.
+pub(super) const NEARLY_FULL_PERCENT: u64 = 80;
 
 /// Maximum number of holders in the details of one finding, which keeps the reports of a large cluster small.
 const MAX_INVOLVED: usize = 32;

@@ -36,7 +36,7 @@ pub(crate) struct Counters {
     pub(crate) file_saves: u64,
     /// Number of failed attempts to read a kept state.
     pub(crate) unreadable_states: u64,
-    /// Number of writes that dropped unknown fields from a kept state.
+    /// Number of changes that would have dropped unknown fields from a kept state.
     pub(crate) erased_fields: u64,
 }
 

@@ -109,7 +109,7 @@ impl Installed {
     async fn lose_a_cart(self, node: Cluster) {
         let services = Services::start(&node).await.unwrap();
         let carts = services.keyed("cart", async |_| Ok(Cart)).handles::<Cart>();
-        let carts = carts.hand_over(|cart| cart.clone(), |cart, saved| *cart = saved).start().unwrap();
+        let carts = carts.resume_after_move().start().unwrap();
         self.becomes(true).await;
         self.is_faulty.set(false);
         carts.at("ann").ask(&Cart, secs(20)).await.unwrap();

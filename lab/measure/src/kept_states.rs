@@ -28,7 +28,7 @@ const PLAIN: &str = "plain";
 
 const KEYS: u64 = 1_000;
 
-/// New keys are created at this rate, so that the memory of unloaded actors is reused as it is in a service.
+/// New keys are created at this rate, so that the memory of stopped actors is reused as it is in a service.
 const NEW_KEYS_PER_SECOND: u64 = 5_000;
 
 /// Adds to the counter, and returns the sum.
@@ -78,7 +78,8 @@ async fn host(options: &Options) -> Result<bool, Error> {
     let node = builder.seeds(options.case.clone()).start().await?;
     let services = Services::start(&node).await?;
     let counters = |name| services.keyed(name, async |_| Ok(Counter(0))).handles::<Add>();
-    let kept = counters(KEPT).keep_state().keep_for(Duration::from_secs(3600)).start()?;
+    let kept = counters(KEPT).keep_state();
+    let kept = kept.idle(Duration::from_secs(1)).keep_for(Duration::from_hours(1)).start()?;
     let plain = counters(PLAIN).start()?;
     let _serving = node.serve(handler_fn(async move |GetStatus| {
         let (kept, plain) = (kept.stats().unwrap_or_default(), plain.stats().unwrap_or_default());
@@ -209,7 +210,7 @@ async fn measure_leave(entries: u64) -> Result<bool, Error> {
     Ok(print(json!({ "workload": "keyed_leave" }), (has_left_cleanly && lost == 0, results)))
 }
 
-/// Returns the memory of a key whose actor is not unloaded.
+/// Returns the memory of a key whose actor is running.
 async fn running_bytes_per_key() -> Result<u64, Error> {
     const RUNNING: u64 = 50_000;
     let client = Client::start(1).await?;

@@ -4,7 +4,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix_memberlist::internal::{decode_received, encode_message, needing_work, with_obstacle};
+use actix_memberlist::internal::{
+    Eligibility, decode_received, encode_message, needing_work, with_obstacle, with_peer_filter,
+};
 use actix_memberlist::{AskError, NodeId, PeerMessage, ReadinessCheck};
 use ecow::EcoString;
 use tokio::time::Instant;
@@ -18,7 +20,7 @@ use super::routing::error::{KeyedError, NotHandled};
 use super::routing::messages::{DeleteState, Deliver, IS_NESTED};
 use super::routing::payload::Payload;
 use super::routing::redirects::Route;
-use crate::eligibility::{StartupHold, add_hold, is_eligible};
+use crate::eligibility::{self, StartupHold, add_hold, is_eligible};
 use crate::placement::hashing::slot_of;
 use crate::registry::shared::Registry;
 use crate::services::Services;
@@ -134,13 +136,18 @@ impl From<&Keyed> for ReadinessCheck {
             (!peers.is_empty()).then(|| format!("no connection with {}", named_peers.join(", ")))
         };
 
+        // A peer that is held back itself already has the phase of a serving replica.
+        let registry = route.registry.clone();
+        let may_be_ready =
+            move |peer: &NodeId| eligibility::of(&registry.read(), peer) == Eligibility::Eligible;
+
         let check = Self::new(description, move || {
             let stats = host.stats();
             // The statistics may date from before the replica became eligible.
             let awaits_share = stats.is_standing_by && is_eligible(&route.registry);
             stats.is_ready && !awaits_share && !is_held()
         });
-        needing_work(with_obstacle(check, obstacle))
+        needing_work(with_peer_filter(with_obstacle(check, obstacle), may_be_ready))
     }
 }
 

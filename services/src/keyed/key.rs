@@ -99,7 +99,7 @@ pub enum StateOrigin {
 /// requests fail with an unknown outcome instead. An actor can also end without such a reason:
 ///
 /// - **`ctx.stop()`:** The actor stops like any other actix actor, which fails its other requests in
-///   progress. With `keep_for`, its state stays. A stop in `started` is a failed start.
+///   progress. Its kept state is deleted, unless `keep_for` is set. A stop in `started` is a failed start.
 /// - **A panic,** including a panic in a `ResponseFuture`: The actor is dropped, and the requests that it has
 ///   started fail with `KeyedError::Unknown`. If the actor had not started any request, the queued requests
 ///   fail with the panic message. Without `keep_state`, the `ResponseFuture`s of other requests can still complete.
@@ -111,8 +111,8 @@ pub enum StateOrigin {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StopReason {
-    /// The actor received no message within the [idle timeout](crate::KeyedBuilder::idle), or its state has
-    /// [expired](crate::KeyedBuilder::keep_for).
+    /// The actor received no message within the [idle timeout](crate::KeyedBuilder::idle), or has run for as
+    /// long as it [may without a request](crate::KeyedBuilder::keep_for).
     Idle,
     /// The key is moving to another node, which waits until the actor has stopped. After a partition, an actor
     /// also stops for this reason so that it can be restarted with its state on the same node.
@@ -123,14 +123,8 @@ pub enum StopReason {
     /// The actor's node lost its lease, left without a handoff, or stopped. Another node may already own the
     /// key, so the actor is dropped immediately, without calls to `stopping` and `stopped`.
     Lost,
-    /// The host has many actors, and keeps only this quiet actor's [saved state](crate::KeyedBuilder::keep_state).
-    /// The next request restores it.
-    ///
-    /// A host with more than 2,000 actors unloads each further actor that has had no request for a second.
-    /// Except in an eviction, an actor is never unloaded if it has an address, has ever started a timer or a
-    /// future, has a handler that is still running, or uses `resume_after_move`.
-    ///
-    /// Unloading drops the fields that are not saved. To keep them, store `ctx.address()` in the actor.
+    /// The host has reached [a limit](crate::KeyedBuilder::max_keys), and evicts the actor's state, which has never
+    /// changed.
     Unloaded,
     /// [`KeyedActor::delete_state`](crate::KeyedActor::delete_state) is about to delete the actor's state.
     Deleted,

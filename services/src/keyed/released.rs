@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 use super::backups::messages::{DatedBackup, DatedClaim};
 use super::fencing::row::FORMAT;
 use super::handoff::busy_keys::late_state::Collect;
-use super::handoff::messages::{EarlyRelease, HostUpdate, Release, StatesRefused};
+use super::handoff::messages::{EarlyRelease, HostUpdate, Release};
 use super::routing::messages::{Answer, DeleteState, Deliver, Value};
-use super::state_types::{KeptState, KeyOnly};
+use super::state_types::KeptState;
 use crate::placement::hashing::{HostId, hash, slot_of, weight};
 use crate::placement::offers::{Hosting, offer_record};
 use crate::placement::stores::{Profile, closing_store_record, store_record};
@@ -48,9 +48,7 @@ pub(crate) fn add(catalog: &mut Catalog) {
     message!(catalog, DeleteState);
     message!(catalog, EarlyRelease);
     message!(catalog, HostUpdate);
-    message!(catalog, KeyOnly);
     message!(catalog, Release);
-    message!(catalog, StatesRefused);
     message!(catalog, Value<u32>);
 
     add_kept_state(catalog);

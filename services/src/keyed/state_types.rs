@@ -1,27 +1,20 @@
 //! The types of actor state that a host can restore.
 //!
-//! The current type is the one that the application has given to `keep_state` or `hand_over`. Each call of
+//! The current type is the one that the application has given to `keep_state`. Each call of
 //! `migrate_from` adds an older type, with a migration that converts it to a newer type. An encoded state is
 //! matched with its type by the `KIND` and the description (schema) that were saved with it.
 
 use std::any::{Any, TypeId, type_name};
 
 use actix::Message;
-use actix_memberlist::internal::{baseline_description, decode_value, unknown_fields};
+use actix_memberlist::internal::{UnknownFields, baseline_description, decode_value};
 use actix_memberlist::{Json, MessageType, PeerMessage, from_bytes};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::saved_state::{Format, HandedState};
+use super::saved_state::{Format, SavedState};
 use crate::registry::error::ServicesError;
-
-/// A placeholder for the state of an actor that has no state to hand off. It is sent when `resume_after_move`
-/// is enabled without `hand_over`. It carries no data, and only tells the new host which key to restart.
-#[derive(Message, PeerMessage, Serialize, Deserialize)]
-#[rtype(result = "()")]
-#[peer_message(kind = "services.resume/1")]
-pub(crate) struct KeyOnly;
 
 /// Stands for any state of `keep_state`. `Json` has the same description whatever it contains.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
@@ -29,8 +22,7 @@ pub(crate) struct KeyOnly;
 #[peer_message(kind = "services.state/1")]
 pub(crate) struct KeptState;
 
-/// Lists the fields of a JSON text that a state type ignores when it is decoded.
-type ListIgnoredFields = fn(&[u8]) -> Vec<String>;
+type FindUnknownFields = fn(&[u8]) -> Option<UnknownFields>;
 type AnyState = Box<dyn Any>;
 
 /// A state of the current type, ready to be restored.
@@ -55,13 +47,13 @@ impl StateType {
         Self { id: TypeId::of::<S>(), kind: S::KIND, name: schema.name(), schema, decode }
     }
 
-    fn has_written(&self, state: &HandedState) -> bool {
+    fn has_written(&self, state: &SavedState) -> bool {
         baseline_description(&self.schema) == state.description
             || self.schema.description() == state.description
     }
 
     /// Decodes a state, unless its description shows that this type would misread it.
-    fn check_and_decode(&self, state: &HandedState) -> Result<AnyState, String> {
+    fn check_and_decode(&self, state: &SavedState) -> Result<AnyState, String> {
         self.schema.check_written_as(&state.description)?;
         (self.decode)(&state.bytes)
     }
@@ -76,25 +68,19 @@ struct Migration {
 
 #[derive(Default)]
 pub(crate) struct StateTypes {
-    /// `None` if the actors have no state to hand off.
+    /// `None` if the actors have no kept state.
     current: Option<StateType>,
     migrations: Vec<Migration>,
-    /// Set only with `keep_state`.
-    list_ignored_fields: Option<ListIgnoredFields>,
+    find_unknown_fields: Option<FindUnknownFields>,
 }
 
 impl StateTypes {
-    /// Makes the state type of `hand_over` the current type.
-    pub(crate) fn set_handed_type<S: PeerMessage>(&mut self) {
-        self.current = Some(StateType::of::<S>());
-    }
-
     /// Makes the state type of `keep_state`, which is saved as JSON, the current type.
-    pub(crate) fn set_kept_type<S: DeserializeOwned + 'static>(&mut self) {
+    pub(crate) fn set_kept_type<S: Serialize + DeserializeOwned + 'static>(&mut self) {
         let decode = |bytes: &[u8]| decode_value(bytes).map(|Json::<S>(state)| Box::new(state) as AnyState);
         let any_json = StateType::of::<Json<KeptState>>();
         self.current = Some(StateType { id: TypeId::of::<S>(), name: type_name::<S>(), decode, ..any_json });
-        self.list_ignored_fields = Some(unknown_fields::<S>);
+        self.find_unknown_fields = Some(UnknownFields::of::<S>);
     }
 
     /// Gives the state of `keep_state` its `KIND`, and returns the format in which it is written.
@@ -120,21 +106,9 @@ impl StateTypes {
         self.migrations.push(Migration { from: StateType::of::<Old>(), to: TypeId::of::<New>(), convert });
     }
 
-    /// Returns the fields that a kept state has in its `stored` text, but no longer in the text of the `restored` actor.
-    pub(crate) fn dropped_fields(&self, stored: &[u8], restored: &[u8]) -> Vec<String> {
-        let Some(list_ignored_fields) = self.list_ignored_fields else { return Vec::new() };
-
-        let mut fields = list_ignored_fields(stored);
-        if !fields.is_empty() {
-            // A type can write fields that it never reads.
-            let write_only_fields = list_ignored_fields(restored);
-            fields.retain(|field| !write_only_fields.contains(field));
-        }
-        fields
-    }
-
-    pub(crate) fn has_state(&self) -> bool {
-        self.current.is_some()
+    /// Returns the fields of a `stored` text that the current type does not know.
+    pub(crate) fn unknown_fields(&self, stored: &[u8]) -> Option<UnknownFields> {
+        self.find_unknown_fields?(stored)
     }
 
     fn is_current(&self, id: TypeId) -> bool {
@@ -179,18 +153,18 @@ impl StateTypes {
         })
     }
 
-    /// Checks that a handed-off actor state can be decoded. If not, the error describes the type mismatch.
-    pub(crate) fn check(&self, state: &HandedState) -> Result<(), String> {
-        if !is_placeholder(state) {
+    /// Checks that a state can be decoded. If not, the error describes the type mismatch.
+    pub(crate) fn check(&self, state: &SavedState) -> Result<(), String> {
+        if !state.is_placeholder() {
             self.decode(state)?;
         }
         Ok(())
     }
 
-    /// Decodes a handed-off actor state, and converts it to the current state type. Returns `None` for a
+    /// Decodes a state, and converts it to the current state type. Returns `None` for a
     /// placeholder.
-    pub(crate) fn read(&self, state: &HandedState) -> Result<Option<DecodedState>, String> {
-        if is_placeholder(state) {
+    pub(crate) fn read(&self, state: &SavedState) -> Result<Option<DecodedState>, String> {
+        if state.is_placeholder() {
             return Ok(None);
         }
 
@@ -203,7 +177,7 @@ impl StateTypes {
     }
 
     /// Decodes a state as the first type that can read it, and returns that type with the value.
-    fn decode(&self, state: &HandedState) -> Result<(TypeId, AnyState), String> {
+    fn decode(&self, state: &SavedState) -> Result<(TypeId, AnyState), String> {
         let mut last_mismatch = None;
         for candidate in self.candidates_for(state) {
             match candidate.check_and_decode(state) {
@@ -213,7 +187,7 @@ impl StateTypes {
         }
 
         Err(last_mismatch.unwrap_or_else(|| {
-            format!("no `keep_state`, `hand_over` or `migrate_from` accepts the KIND {:?}", state.kind)
+            format!("neither `keep_state` nor `migrate_from` accepts the KIND {:?}", state.kind)
         }))
     }
 
@@ -221,7 +195,7 @@ impl StateTypes {
     ///
     /// A type with an identical description is the most likely. Otherwise the writer is probably an older
     /// release, so the older types come before the current type.
-    fn candidates_for(&self, state: &HandedState) -> impl Iterator<Item = &StateType> {
+    fn candidates_for(&self, state: &SavedState) -> impl Iterator<Item = &StateType> {
         let older_types = self.migrations.iter().map(|migration| &migration.from);
         let same_kind = older_types.chain(&self.current).filter(|known| known.kind == &*state.kind);
 
@@ -229,8 +203,4 @@ impl StateTypes {
         let different = same_kind.filter(|known| !known.has_written(state));
         identical.chain(different)
     }
-}
-
-fn is_placeholder(state: &HandedState) -> bool {
-    *state.kind == *KeyOnly::KIND
 }

@@ -1,4 +1,4 @@
-//! Keyed actors whose balances exist only in memory, so a balance survives a move only through a handoff.
+//! Keyed actors whose balances exist only in memory.
 
 use std::time::Duration;
 
@@ -75,12 +75,19 @@ impl Handler<Deposit> for Account {
     }
 }
 
-/// Keeps the balances as JSON, with backups.
-fn with_json_state(accounts: KeyedBuilder<Account>) -> KeyedBuilder<Account> {
-    accounts
-        .keep_state_with(|account| Balance(account.balance), |account, saved| account.balance = saved.0)
-        .state_kind(Balance::KIND)
-        .keep_for(Duration::from_hours(1))
+/// Applies the option `--state`.
+fn with_state(accounts: KeyedBuilder<Account>) -> KeyedBuilder<Account> {
+    match option("--state").as_deref() {
+        #[cfg(feature = "released")]
+        Some("hand-over") => {
+            accounts.hand_over(|account| Balance(account.balance), |account, saved| account.balance = saved.0)
+        }
+        Some("none") => accounts,
+        Some("resume") => accounts.resume_after_move(),
+        _ => accounts
+            .keep_state_with(|account| account.balance, |account, saved| account.balance = saved)
+            .migrate_from(|Balance(handed_over)| handed_over),
+    }
 }
 
 #[derive(Clone)]
@@ -94,13 +101,7 @@ impl Accounts {
             }
             None => services.keyed("account", async move |key| Account::open(&key, &host, None)),
         };
-        let builder = builder.handles::<Deposit>().idle(Duration::from_hours(1));
-        let builder = match option("--state") {
-            Some(_) => with_json_state(builder),
-            None => builder
-                .hand_over(|account| Balance(account.balance), |account, saved| account.balance = saved.0),
-        };
-        Ok(Self(builder.start()?))
+        Ok(Self(with_state(builder.handles::<Deposit>()).start()?))
     }
 
     async fn ask_all(&self, prefix: &str, count: usize) -> Vec<std::result::Result<Receipt, KeyedError>> {
@@ -130,6 +131,11 @@ impl Accounts {
             Ok(_) => Err("a broken account has started".into()),
         };
         self.ask_all("broken", accounts).await.into_iter().map(host).collect()
+    }
+
+    pub fn stats(&self) -> Value {
+        let stats = self.0.stats().unwrap_or_default();
+        json!({ "keys": stats.keys, "is_ready": stats.is_ready, "cannot_read_states": stats.cannot_read_states })
     }
 
     pub fn open_slots(&self) -> usize {

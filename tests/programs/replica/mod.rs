@@ -80,6 +80,7 @@ enum Command {
     },
     /// Returns the number of slots of keyed actors that are open on this node.
     OpenSlots,
+    AccountStats,
     /// Returns whether the job runs on this node, and its fencing token.
     Job,
     /// Appends the numbers `from..to` to the journal, one Raft entry each.
@@ -136,6 +137,7 @@ impl Replica {
                 json!(self.load.start(|stop| self.accounts.clone().deposit_until(accounts, stop)))
             }
             Command::AskBroken { accounts } => json!(self.accounts.ask_broken(accounts).await?),
+            Command::AccountStats => self.accounts.stats(),
             Command::OpenSlots => json!(self.accounts.open_slots()),
             Command::Job => self.jobs.state(),
             Command::Append { from, to } => json!(self.groups()?.append(from..to).await?),

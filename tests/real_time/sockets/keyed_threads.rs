@@ -28,10 +28,6 @@ enum Increment {
     AndStopThread,
 }
 
-#[derive(Message, PeerMessage, Serialize, Deserialize)]
-#[rtype(result = "()")]
-struct SavedCount(u64);
-
 /// The state that a test shares with its actors.
 struct Shared {
     barrier: Barrier,
@@ -75,7 +71,7 @@ fn counters(services: &Services, shared: &Arc<Shared>) -> KeyedBuilder<Counter> 
     services
         .keyed("counters", async move |_| Ok(Counter { count: 0, shared: shared.clone() }))
         .handles::<Increment>()
-        .hand_over(|counter| SavedCount(counter.count), |counter, SavedCount(count)| counter.count = count)
+        .keep_state_with(|counter| counter.count, |counter, count| counter.count = count)
 }
 
 async fn host(node: &Cluster, threads: usize, shared: &Arc<Shared>) -> Keyed {

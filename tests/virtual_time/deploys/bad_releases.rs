@@ -158,7 +158,7 @@ struct Trial {
 impl Trial {
     fn new(cluster: TestCluster, scenario: &Scenario) -> Rc<Self> {
         let shop = Shop::new(scenario.is_fenced);
-        shop.ledger.borrow_mut().has_backups = true;
+        shop.ledger.borrow_mut().may_fail = true;
         shop.ledger.borrow_mut().may_diverge = scenario.may_split() && !scenario.is_fenced;
         shop.has_no_job.set(scenario.has_outage());
 
@@ -205,10 +205,7 @@ impl Trial {
     }
 
     async fn start_carts(&self, node: &Cluster) -> Keyed {
-        let start_shop = self.shop.app(Release::Kept);
-        let carts = start_shop(node.clone()).await;
-        node.add_readiness_check(&carts);
-        carts
+        self.shop.app(Release::Plain)(node.clone()).await
     }
 
     fn healthy_release(self: &Rc<Self>) -> impl AsyncFn(Cluster) -> Keyed + use<> {

@@ -1,11 +1,11 @@
-//! Keys that are busy or idle while their slots move, with each way of saving state.
+//! Keys that are busy or idle while their slots move.
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use actix::prelude::*;
 use actix_memberlist::testing::{Deploy, TestCluster};
-use actix_memberlist::{Cluster, Json, PeerMessage};
+use actix_memberlist::{Cluster, PeerMessage};
 use actix_memberlist_services::{Keyed, MemoryLeaseStore, Services};
 use futures_util::future::join_all;
 use memberlist_tests::campaign::spawn;
@@ -24,10 +24,6 @@ struct Deposit {
     wait: Duration,
     also_to: Option<(String, Duration)>,
 }
-
-#[derive(Message, PeerMessage, Serialize, Deserialize)]
-#[rtype(result = "()")]
-struct Balance(u32);
 
 struct Account {
     balance: u32,
@@ -58,17 +54,15 @@ impl Handler<Deposit> for Account {
 
 struct Bank {
     lease_store: Option<MemoryLeaseStore>,
-    keeps_state: bool,
     resumes: bool,
     idle: Duration,
 }
 
 impl Bank {
     fn all() -> impl Iterator<Item = Rc<Self>> {
-        let with = |keeps_state| {
-            both_modes().map(|lease_store| Self { lease_store, keeps_state, resumes: false, idle: secs(60) })
-        };
-        [false, true].into_iter().flat_map(with).map(Rc::new)
+        both_modes()
+            .into_iter()
+            .map(|lease_store| Rc::new(Self { lease_store, resumes: false, idle: secs(60) }))
     }
 
     fn app(self: &Rc<Self>) -> impl AsyncFn(Cluster) -> Keyed + use<> {
@@ -85,17 +79,10 @@ impl Bank {
             };
             let builder = builder.handles::<Deposit>().idle(bank.idle);
             let builder = if bank.resumes { builder.resume_after_move() } else { builder };
-            let builder = if bank.keeps_state {
-                builder.keep_state_with(|account| account.balance, |account, saved| account.balance = saved)
-            } else {
-                builder.hand_over(
-                    |account| Json(Balance(account.balance)),
-                    |account, saved| account.balance = saved.0.0,
-                )
-            };
-            let accounts = builder.start().unwrap();
-            node.add_readiness_check(&accounts);
-            accounts
+            builder
+                .keep_state_with(|account| account.balance, |account, saved| account.balance = saved)
+                .start()
+                .unwrap()
         }
     }
 }
@@ -161,8 +148,8 @@ fn keys_that_ask_each_other_during_a_leave_finish_and_keep_their_states() {
 
 #[test]
 fn states_keep_their_idle_age_when_they_move() {
-    for (keeps_state, resumes) in [(false, false), (false, true), (true, false), (true, true)] {
-        let bank = Rc::new(Bank { lease_store: None, keeps_state, resumes, idle: secs(60) });
+    for resumes in [false, true] {
+        let bank = Rc::new(Bank { lease_store: None, resumes, idle: secs(60) });
         TestCluster::run(1, async |cluster| {
             cluster.start(2, bank.app()).await;
             deposit_all(&cluster.app(0), "abandoned", 50, amount(7)).await;
@@ -179,7 +166,7 @@ fn states_keep_their_idle_age_when_they_move() {
 
 #[test]
 fn key_that_waits_for_another_key_during_a_move_begins_no_long_poll() {
-    let bank = Rc::new(Bank { lease_store: None, keeps_state: false, resumes: false, idle: secs(60) });
+    let bank = Rc::new(Bank { lease_store: None, resumes: false, idle: secs(60) });
     TestCluster::run(1, async |cluster| {
         cluster.start(1, bank.app()).await;
         let accounts = cluster.app::<Keyed>(0);
@@ -199,7 +186,7 @@ fn key_that_waits_for_another_key_during_a_move_begins_no_long_poll() {
 
 #[test]
 fn key_that_is_busy_on_its_previous_owner_does_not_expire() {
-    let bank = Rc::new(Bank { lease_store: None, keeps_state: true, resumes: false, idle: secs(10) });
+    let bank = Rc::new(Bank { lease_store: None, resumes: false, idle: secs(10) });
     TestCluster::run(1, async |cluster| {
         cluster.start(1, bank.app()).await;
         let accounts = cluster.app::<Keyed>(0);

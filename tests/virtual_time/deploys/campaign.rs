@@ -54,17 +54,12 @@ struct Scenario {
 
 impl Scenario {
     fn draw(rng: &mut Xoshiro256PlusPlus) -> Self {
-        use Release::{Json, JsonWithNote, OtherLimits, Plain, Swapped};
+        use Release::{Migrating, Plain, WithNote, WithOptions};
         let replicas = *[1, 1, 2, 2, 2, 3, 3, 3, 3, 10].choose(rng).unwrap();
         let slow_request_time = ms(rng.random_range(50..2800));
         let loads = [Load::Idle, Load::Steady, Load::Slow(slow_request_time), Load::Blocking(ms(40))];
-        let releases = [
-            (Plain, Plain),
-            (Json, JsonWithNote),
-            (Plain, JsonWithNote),
-            (Plain, OtherLimits),
-            (Plain, Swapped),
-        ];
+        let releases =
+            [(Plain, Plain), (Plain, WithNote), (WithNote, Plain), (Plain, WithOptions), (Plain, Migrating)];
         Self {
             is_fenced: rng.random(),
             replicas,
@@ -81,34 +76,28 @@ impl Scenario {
         }
     }
 
-    fn are_types_compatible(&self, deploy: &Deploy) -> bool {
-        match self.releases {
-            (_, Release::Swapped) => false,
-            // The old release cannot read what the new one writes.
-            (Release::Plain, Release::JsonWithNote) => !deploy.rollback_halfway,
-            _ => true,
-        }
-    }
-
     /// Returns why this deploy may lose states, or `None` if it must not.
     fn excuse(&self, deploy: &Deploy) -> Option<&'static str> {
-        // Actors get 60 % of the grace period. Requests still begin until the peers know of the leave.
-        let handoff_time = deploy.grace_period * 6 / 10 - ms(300);
-
-        if self.has_crash {
-            Some("a crash")
-        } else if !self.are_types_compatible(deploy) {
-            Some("incompatible types")
-        } else if stops_all_first(deploy, self.replicas) {
+        let survivors = self.replicas - usize::from(self.has_crash);
+        if stops_all_first(deploy, survivors) {
             Some("no successor")
-        } else if matches!(self.load, Load::Slow(request_time) if request_time > handoff_time) {
-            Some("a request outlasts the grace period")
-        } else if self.hosting_delay > handoff_time + deploy.ready_delay {
+        } else if self.hosting_delay > handoff_time(deploy) + deploy.ready_delay {
             Some("the successor hosts too late")
         } else {
             None
         }
     }
+
+    fn may_fail_requests(&self, deploy: &Deploy) -> bool {
+        let is_too_slow =
+            matches!(self.load, Load::Slow(request_time) if request_time > handoff_time(deploy));
+        self.has_crash || is_too_slow || self.excuse(deploy).is_some()
+    }
+}
+
+fn handoff_time(deploy: &Deploy) -> Duration {
+    // Actors get 60 % of the grace period. Requests still begin until the peers know of the leave.
+    deploy.grace_period * 6 / 10 - ms(300)
 }
 
 /// Returns whether the deploy stops all of `replicas` replicas before it starts a successor.
@@ -158,6 +147,7 @@ struct Trial {
 impl Trial {
     fn new(cluster: TestCluster, scenario: Scenario) -> Self {
         let shop = Shop::new(scenario.is_fenced);
+        shop.ledger.borrow_mut().may_fail = scenario.has_crash;
         let values = Values::new(&cluster);
         let schedule = ScheduleLedger::new(&cluster);
         Self { cluster, scenario, shop, values, schedule }
@@ -190,7 +180,7 @@ impl Trial {
     async fn deploy_new_release(&self, deploy: &Deploy) -> Vec<LeaveReport> {
         let Self { cluster, scenario, shop, values, schedule } = self;
         let (_, new_release) = scenario.releases;
-        if new_release == Release::OtherLimits {
+        if new_release == Release::WithOptions {
             cluster
                 .configure(|builder| builder.config(Config { max_message_size: 1 << 20, ..Config::lan() }));
         }
@@ -218,8 +208,7 @@ impl Trial {
         let excuse = scenario.excuse(deploy);
         let lost = shop.audit(cluster, KEYS).await;
         assert!(lost == 0 || excuse.is_some(), "{lost} states were lost in a planned deploy");
-        assert_eq!(counted_losses(cluster), lost, "the loss counters differ from the ledger");
-        check_reports(scenario, deploy, reports, lost);
+        check_counts(cluster, reports, lost);
         check_requests_and_job(scenario, deploy, shop);
 
         if scenario.has_crash && cluster.replicas().len() == 1 {
@@ -242,6 +231,8 @@ async fn run(cluster: TestCluster) -> Outcome {
     if rng.random_ratio(1, 25) {
         deploy.batch_size = usize::MAX;
     }
+    // The old release cannot read what a migration writes.
+    deploy.rollback_halfway &= scenario.releases.1 != Release::Migrating;
     narrate(|| format!("{scenario:?}\n{:?}\n{:?}\n{deploy:?}", values.plan, schedule.plan));
 
     let is_traffic_on = Rc::new(Cell::new(true));
@@ -272,18 +263,15 @@ fn check_requests_and_job(scenario: &Scenario, deploy: &Deploy, shop: &Shop) {
     let may_meet_leave = deploy.batch_size > 1 || scenario.replicas == 1;
     let is_expected = |error: &&String| may_meet_leave && error.ends_with("the peer has left");
     let failed: Vec<_> = ledger.failed_requests.iter().filter(|error| !is_expected(error)).collect();
-    assert!(scenario.excuse(deploy).is_some() || failed.is_empty(), "requests failed: {failed:?}");
+    assert!(scenario.may_fail_requests(deploy) || failed.is_empty(), "requests failed: {failed:?}");
 }
 
-fn check_reports(scenario: &Scenario, deploy: &Deploy, reports: &[LeaveReport], lost: u64) {
+/// Checks the metrics and the leave reports against the ledger. Only the uncertain states may be counted in excess.
+fn check_counts(cluster: &TestCluster, reports: &[LeaveReport], lost: u64) {
     let reported: u64 = reports.iter().map(|report| report.lost_states).sum();
-    // States also move when a new replica takes over its slots, and incompatible states are dropped then. No
-    // leave report includes those losses.
-    if scenario.are_types_compatible(deploy) && !scenario.has_crash {
-        assert_eq!(reported, lost, "the leave reports differ from the ledger");
-    } else {
-        assert!(reported <= lost, "{reported} losses were reported, and {lost} happened");
-    }
+    let uncertain: u64 = reports.iter().map(|report| report.uncertain_states).sum();
+    assert_eq!(counted_losses(cluster), reported, "the loss counters differ from the leave reports");
+    assert!((reported - uncertain..=reported).contains(&lost), "{lost} states were lost: {reports:?}");
 }
 
 #[test]

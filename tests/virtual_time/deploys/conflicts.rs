@@ -68,7 +68,7 @@ async fn after_a_partition_the_larger_side_wins_and_keys_of_only_one_side_are_ke
 }
 
 #[test]
-fn isolated_replica_loses_however_few_peers_it_has_declared_dead() {
+fn isolated_replica_overwrites_nothing_however_few_peers_it_has_declared_dead() {
     for seconds in [7, 15, 25, 40] {
         TestCluster::run(seconds, async |cluster| {
             cluster.start(5, app(&None)).await;
@@ -84,7 +84,7 @@ fn isolated_replica_loses_however_few_peers_it_has_declared_dead() {
             }
             cluster.heal();
             sleep(secs(40)).await;
-            assert_eq!(count(&others, &keys).await, vec![6; keys.len()], "after {seconds} s");
+            assert_eq!(count(&others, &keys).await, vec![7; keys.len()], "after {seconds} s");
         });
     }
 }
@@ -135,7 +135,7 @@ async fn serve_alone_and_join(cluster: TestCluster, hosting_delay: std::time::Du
 }
 
 #[cluster_test]
-async fn paused_replica_loses_only_the_keys_that_its_peers_have_used(cluster: TestCluster) {
+async fn paused_replica_overwrites_no_key_that_its_peers_have_used(cluster: TestCluster) {
     cluster.start(3, app(&None)).await;
     sleep(secs(40)).await;
     let (workers, paused) = (cluster.app::<Keyed>(1), cluster.node(0).view().local().id.clone());
@@ -152,7 +152,7 @@ async fn paused_replica_loses_only_the_keys_that_its_peers_have_used(cluster: Te
     tokio::join!(cluster.pause(0, secs(20)), meanwhile);
     sleep(secs(20)).await;
 
-    assert_eq!(count(&workers, used).await, vec![6; used.len()]);
+    assert_eq!(count(&workers, used).await, vec![7; used.len()]);
     assert_eq!(count(&workers, unused).await, vec![2; unused.len()]);
-    assert_eq!(counted_losses(&cluster), used.len() as u64);
+    assert_eq!(counted_losses(&cluster), 0);
 }

@@ -17,8 +17,7 @@ const KEYS: usize = 40;
 const FAR: usize = 2;
 const NEW: usize = 3;
 
-#[derive(Clone, Default, Message, PeerMessage, Serialize, Deserialize)]
-#[rtype(result = "()")]
+#[derive(Default, Serialize, Deserialize)]
 struct Cart(usize);
 
 impl Actor for Cart {
@@ -41,18 +40,16 @@ impl Handler<AddItem> for Cart {
 struct Shop {
     cluster: TestCluster,
     is_fenced: bool,
-    keeps_state: bool,
     leases: MemoryLeaseStore,
     items: usize,
 }
 
 impl Shop {
-    /// Runs a test with three old replicas, in both placement modes and with both kinds of state.
+    /// Runs a test with three old replicas, in both placement modes.
     fn run(test: impl AsyncFn(&mut Self)) {
-        for [is_fenced, keeps_state] in [[false, true], [false, false], [true, true], [true, false]] {
+        for is_fenced in [false, true] {
             TestCluster::run(1, async |cluster| {
-                let mut shop =
-                    Self { cluster, is_fenced, keeps_state, leases: MemoryLeaseStore::default(), items: 0 };
+                let mut shop = Self { cluster, is_fenced, leases: MemoryLeaseStore::default(), items: 0 };
                 shop.start(3).await;
                 shop.cluster.run_for(secs(10)).await;
                 shop.add_items(0, secs(1)).await;
@@ -63,21 +60,16 @@ impl Shop {
 
     /// Returns as soon as the hosts have started. The readiness check is added afterwards for that reason.
     async fn start(&self, count: usize) {
-        let Self { is_fenced, keeps_state, .. } = *self;
+        let is_fenced = self.is_fenced;
         let leases = self.leases.clone();
         let application = async move |node: Cluster| {
             let services = Services::start(&node).await.unwrap();
-            let mut carts = if is_fenced {
+            let carts = if is_fenced {
                 services.fenced(leases.clone()).keyed("cart", async |_, _| Ok(Cart::default()))
             } else {
                 services.keyed("cart", async |_| Ok(Cart::default()))
             };
-            carts = carts.handles::<AddItem>();
-            if keeps_state {
-                carts.keep_state().start().unwrap()
-            } else {
-                carts.hand_over(|cart| cart.clone(), |cart, saved| *cart = saved).start().unwrap()
-            }
+            carts.handles::<AddItem>().keep_state().without_readiness_check().start().unwrap()
         };
         self.cluster.start(count, application).await;
         let newest = self.cluster.replicas().pop().unwrap();
@@ -110,7 +102,7 @@ impl Shop {
     }
 
     fn mode(&self) -> String {
-        format!("fenced: {}, keeps state: {}", self.is_fenced, self.keeps_state)
+        format!("fenced: {}", self.is_fenced)
     }
 
     fn new_replica(&self) -> Replica {
@@ -196,9 +188,7 @@ fn half_connected_replica_stays_unready_and_loses_conflicts_when_its_last_reacha
         shop.add_items(FAR, secs(1)).await;
 
         // A request that ignores the readiness must not replace the cart of the ready replica.
-        if shop.keeps_state {
-            let _ = shop.new_replica().app::<Keyed>().at("0").ask(&AddItem, secs(5)).await;
-        }
+        let _ = shop.new_replica().app::<Keyed>().at("0").ask(&AddItem, secs(5)).await;
         shop.cluster.heal();
         shop.new_replica_becomes_ready(secs(90)).await;
         shop.cluster.run_for(secs(10)).await;
@@ -264,7 +254,7 @@ fn replica_gives_its_keys_back_if_a_path_breaks_before_the_handoff() {
 }
 
 #[test]
-fn no_state_is_lost_silently_if_a_path_breaks_during_the_handoffs() {
+fn no_state_is_lost_if_a_path_breaks_during_the_handoffs() {
     // Each delay breaks the path at another message of the handoff.
     for delay in 0..6 {
         Shop::run(async |shop| {
@@ -278,15 +268,7 @@ fn no_state_is_lost_silently_if_a_path_breaks_during_the_handoffs() {
             shop.cluster.run_for(secs(30)).await;
             shop.cluster.heal();
             shop.new_replica_becomes_ready(secs(30)).await;
-            if shop.keeps_state || !shop.is_fenced {
-                return shop.add_items(FAR, secs(10)).await;
-            }
-
-            // A lease moves without the path, and a handed state has no backup.
-            let results = shop.ask_all(FAR, secs(10)).await;
-            let lost = results.iter().filter(|items| *items.as_ref().unwrap() == 1).count();
-            // The old host also counts the states whose acknowledgement it has missed.
-            assert!(shop.counted_losses() >= lost as u64, "{lost} states were lost after {delay} ms");
+            shop.add_items(FAR, secs(10)).await;
         });
     }
 }

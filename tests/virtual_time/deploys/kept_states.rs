@@ -12,7 +12,6 @@ use actix_memberlist_services::{
     StateOrigin,
 };
 use futures_util::future::join_all;
-use memberlist_tests::campaign::seeds;
 use memberlist_tests::log::Log;
 use memberlist_tests::{ms, secs};
 use serde::{Deserialize, Serialize};
@@ -22,6 +21,7 @@ use super::shop::counted_losses;
 use super::worker::both_modes;
 
 mod backups;
+mod defaults;
 mod leaves;
 mod lifetimes;
 mod limits;
@@ -32,6 +32,7 @@ mod response_futures;
 mod stops;
 mod timers;
 mod types;
+mod unknown_fields;
 
 const KEYS: usize = 100;
 const HOUR: Duration = secs(3600);
@@ -107,9 +108,7 @@ fn app_with(
             None => services.keyed("counter", async move |key| start(key)),
             Some(store) => services.fenced(store).keyed("counter", async move |key, _| start(key)),
         };
-        let counters = configure(builder.handles::<Step>()).start().unwrap();
-        node.add_readiness_check(&counters);
-        counters
+        configure(builder.handles::<Step>()).start().unwrap()
     }
 }
 
@@ -266,23 +265,33 @@ fn actor_that_panics_or_cannot_be_saved_continues_from_its_last_saved_state() {
 }
 
 #[test]
-fn switch_from_hand_over_and_its_rollback_keep_the_states_in_any_deploy() {
-    let old: Configure = |counters| {
-        counters.hand_over(|counter| Json(std::mem::take(counter)), |counter, Json(saved)| *counter = saved)
-    };
-    let new: Configure = |counters| counters.keep_state().state_kind(Counter::KIND);
-    for (seed, lease_store) in seeds(0..3).flat_map(|seed| both_modes().map(|mode| (seed, mode))) {
-        TestCluster::run(seed, async |cluster| {
-            start_counted(&cluster, 3, app_with(&lease_store, old)).await;
-            let mut deploy = Deploy::default();
-            (deploy.batch_size, deploy.ready_delay) = (1 + seed as usize, ms(20 * seed));
-            for (count, release) in (2..).zip([new, old, new]) {
-                cluster.deploy(&deploy, app_with(&lease_store, release)).await;
-                assert_eq!(all(&cluster, 0, Step::Add(1)).await, [count; KEYS]);
-            }
-            assert_eq!(counted_losses(&cluster), 0);
-        });
-    }
+fn release_without_keep_state_counts_the_states_that_it_ends() {
+    in_both_modes(async |cluster, lease_store| {
+        start_counted(&cluster, 2, app(&lease_store)).await;
+        cluster.start(1, app_with(&lease_store, |counters| counters)).await;
+        let ended = all(&cluster, 0, READ).await.iter().filter(|count| **count == 0).count();
+        assert!(ended > 0);
+
+        sleep(secs(25)).await;
+        assert_eq!(counted_losses(&cluster), 0);
+        sleep(secs(10)).await;
+        assert_eq!(
+            (counted_losses(&cluster), total(&cluster, |stats| stats.backups)),
+            (ended as u64, KEYS - ended)
+        );
+    });
+}
+
+#[test]
+fn first_release_with_keep_state_restarts_the_actors_of_the_previous_one() {
+    in_both_modes(async |cluster, lease_store| {
+        start_counted(&cluster, 2, app_with(&lease_store, KeyedBuilder::resume_after_move)).await;
+        cluster
+            .rolling_deploy(app_with(&lease_store, |counters| counters.keep_state().resume_after_move()))
+            .await;
+        sleep(secs(1)).await;
+        assert_eq!((total(&cluster, |stats| stats.keys), counted_losses(&cluster)), (KEYS, 0));
+    });
 }
 
 #[test]

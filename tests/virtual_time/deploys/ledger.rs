@@ -36,8 +36,8 @@ pub struct UnknownOutcome {
 
 #[derive(Default)]
 pub struct Ledger {
-    /// Whether the carts have backups. A crash may then repeat a timer, and lose a cart that no caller has seen.
-    pub has_backups: bool,
+    /// Whether a replica may fail. That may repeat a timer, and leave the outcome of a request unknown.
+    pub may_fail: bool,
     /// Whether an outage can leave two sides that both change carts.
     pub may_diverge: bool,
     pub carts: Vec<CartRecord>,
@@ -46,7 +46,7 @@ pub struct Ledger {
     /// The keys of the carts that the last comparison did not find.
     pub lost_keys: Vec<String>,
     pub failed_requests: Vec<String>,
-    /// With backups, these are kept apart from `failed_requests`.
+    /// With `may_fail`, these are kept apart from `failed_requests`.
     pub unknown_outcomes: Vec<UnknownOutcome>,
     /// For each key, the replica that has last begun a slow request for it.
     pub busy_hosts: BTreeMap<String, NodeId>,
@@ -76,7 +76,7 @@ impl Ledger {
         for (number, cart) in (0..).zip(&self.carts) {
             let CartRecord { key, items, alarm_due, alarms, .. } = cart;
             let Some(actual) = survivors.get(&number) else {
-                if !cart.may_be_closed && (cart.is_seen || !self.has_backups) {
+                if !cart.may_be_closed && cart.is_seen {
                     self.lost_keys.push(key.clone());
                 }
                 continue;
@@ -92,7 +92,7 @@ impl Ledger {
             if cart.closed.is_some() {
                 self.violations.push(format!("{key} has come back after it was stopped"));
             }
-            if *alarm_due < now && (*alarms == 0 || *alarms > 1 && !self.has_backups) {
+            if *alarm_due < now && (*alarms == 0 || *alarms > 1 && !self.may_fail) {
                 self.violations.push(format!("the timer of {key} fired {alarms} times"));
             }
         }

@@ -11,7 +11,7 @@ use memberlist_tests::{cluster_test, ms, secs};
 use tokio::time::sleep;
 
 use super::shop::{Release, Shop};
-use super::worker::{Task, Worker, app, ask_all, both_modes, keeping_counts, losses, with_log};
+use super::worker::{Task, Worker, app, ask_all, both_modes, keeping_counts, losses, with_log, workers};
 
 /// A lease store whose calls need several event loop iterations, like those of a database client.
 struct RemoteLeaseStore(MemoryLeaseStore);
@@ -66,35 +66,34 @@ fn lease_that_is_lost_by_a_pause_is_not_blamed_on_the_lease_store() {
         cluster.pause(0, secs(20)).await;
         sleep(secs(2)).await;
         assert!(log.with("lease lost")[0].text.contains("thread was blocked, or the process was paused"));
-        assert_eq!(losses(&cluster.node(0)), [("lost_lease", 10)]);
+        assert_eq!(ask_all(&cluster.app(0), 10, &Task::Count).await, vec![Ok(2); 10]);
     });
 }
 
 #[test]
-fn keys_of_a_hung_thread_move_and_its_old_states_never_return() {
+fn keys_of_a_hung_thread_move_and_its_old_actors_never_return() {
     for (lease_store, failover) in both_modes().into_iter().zip([secs(40), secs(10)]) {
         with_log(async |cluster, log| {
-            cluster.start(2, app(&lease_store)).await;
+            let without_state = async move |node| workers(&node, lease_store.clone()).await.start().unwrap();
+            cluster.start(2, without_state).await;
             sleep(secs(3)).await;
             let (hung, healthy) = (cluster.app::<Keyed>(0), cluster.app::<Keyed>(1));
             ask_all(&healthy, 50, &Task::Count).await;
             sleep(secs(1)).await;
             let during = async {
                 sleep(failover).await;
-                (losses(&cluster.node(0)), ask_all(&healthy, 50, &Task::Count).await)
+                ask_all(&healthy, 50, &Task::Count).await
             };
-            let ((), (counted_while_hung, counts)) =
-                tokio::join!(cluster.block(0, failover + secs(5)), during);
+            let ((), counts) = tokio::join!(cluster.block(0, failover + secs(5)), during);
             let counts: Vec<_> = counts.into_iter().map(Result::unwrap).collect();
             let restarted = counts.iter().filter(|count| **count == 1).count() as u64;
-            assert_eq!(counted_while_hung, [("host_stopped", restarted)]);
-            assert_eq!(log.with("moving them without their states").len(), 1);
+            assert_eq!(log.with("is blocked; moving them").len(), 1);
 
             sleep(secs(15)).await;
             let stats = hung.stats().unwrap();
             assert!(restarted > 0 && stats.open_slots > 0 && stats.restarts == 1, "{stats:?}");
-            assert_eq!(losses(&cluster.node(0)), [("host_stopped", restarted)]);
-            let expected: Vec<_> = counts.iter().map(|count| Ok(count + 1)).collect();
+            // The keys that return start afresh again, although their old actors had the count 1.
+            let expected: Vec<_> = counts.iter().map(|count| Ok(if *count == 1 { 1 } else { 3 })).collect();
             assert_eq!(ask_all(&healthy, 50, &Task::Count).await, expected);
         });
     }
@@ -143,9 +142,10 @@ async fn actor_is_dropped_and_counted_when_its_response_future_panics(cluster: T
     let workers = cluster.app::<Keyed>(0);
     let worker = workers.at("a");
     assert_eq!(worker.ask(&Task::PanicLater, secs(1)).await, Err(KeyedError::Unknown(AskError::HandlerGone)));
-    assert_eq!(worker.ask(&Task::Count, secs(1)).await, Ok(1));
+    // The actor was saved while the future waited.
+    assert_eq!(worker.ask(&Task::Count, secs(1)).await, Ok(2));
     sleep(secs(1)).await;
-    assert_eq!((workers.stats().unwrap().panics, losses(&cluster.node(0))), (1, vec![("panic", 1)]));
+    assert_eq!((workers.stats().unwrap().panics, losses(&cluster.node(0))), (1, vec![]));
 }
 
 #[test]
@@ -155,14 +155,14 @@ fn host_is_restarted_after_each_panic() {
             cluster.start(1, app(&lease_store)).await;
             let workers = cluster.app::<Keyed>(0);
             for restarts in 1..=2 {
-                assert_eq!(ask_all(&workers, 10, &Task::Count).await, vec![Ok(1); 10]);
+                assert_eq!(ask_all(&workers, 10, &Task::Count).await, vec![Ok(restarts as u32); 10]);
                 log.panic_at("its next message starts a new actor", 1);
                 workers.at("a").ask(&Task::PanicLater, secs(1)).await.unwrap_err();
                 sleep(secs(61)).await;
                 assert_eq!((log.pending_panics(), workers.stats().unwrap().restarts), (0, restarts));
             }
             assert_eq!(log.with("host of keyed actors failed; restarting").len(), 2);
-            assert_eq!(losses(&cluster.node(0)), [("host_stopped", 20), ("panic", 2)]);
+            assert_eq!(losses(&cluster.node(0)), []);
             workers.stop_hosting().await;
         });
     }

@@ -75,7 +75,6 @@ type Options = fn(KeyedBuilder<Room>) -> KeyedBuilder<Room>;
 
 const KEPT: Options = |rooms| rooms.keep_state().keep_for(secs(3600));
 const PERIODIC: Options = |rooms| KEPT(rooms).back_up_every(secs(60));
-const HANDED_OVER: Options = |rooms| rooms.hand_over(std::mem::take, |room, saved| *room = saved);
 
 fn host(lease_store: Option<MemoryLeaseStore>, options: Options) -> impl AsyncFn(Cluster) -> Keyed {
     host_with_deadline(lease_store, options, secs(25))
@@ -138,7 +137,7 @@ async fn chat(room: KeyedActor, number: u64, is_over: &Cell<bool>) {
 fn deploy_with_long_polls_and_slow_requests_fails_no_request() {
     seeds(0..by_tier(6, 6, 120)).run(|seed| {
         let lease_store = both_modes()[seed as usize % 2].clone();
-        let options = [KEPT, PERIODIC, HANDED_OVER][seed as usize % 3];
+        let options = [KEPT, PERIODIC, KeyedBuilder::keep_state][seed as usize % 3];
         TestCluster::run(seed, async |cluster| {
             let rooms = start_client(&cluster).await;
             cluster.start(3, host(lease_store.clone(), options)).await;
@@ -219,7 +218,7 @@ fn moving_actor_begins_only_requests_that_end_before_its_time_limit() {
 fn moving_actor_begins_no_request_that_its_shutdown_would_interrupt() {
     TestCluster::run(1, async |cluster| {
         let room = start_client(&cluster).await.at("lobby");
-        cluster.start(3, host_with_deadline(None, HANDED_OVER, secs(8))).await;
+        cluster.start(3, host_with_deadline(None, KEPT, secs(8))).await;
         sleep(secs(3)).await;
 
         // The first timeout extends the time limit, until the leave shortens it after the drain delay.

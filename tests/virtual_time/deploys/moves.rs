@@ -33,33 +33,26 @@ fn quick_rollouts_and_failed_first_dials_keep_all_states() {
 }
 
 #[test]
-fn slow_actors_lose_at_most_their_own_states_in_a_leave() {
+fn actors_that_are_too_slow_for_a_leave_fail_their_requests_but_keep_their_states() {
     const KEYS: usize = 1000;
     const SLOW: usize = 100;
     for (request_time, grace_period, is_finished) in [(2800, 5, true), (8000, 5, false), (8000, 30, true)] {
         with_log(async |cluster, log| {
             cluster.start(2, app(&None)).await;
             sleep(secs(3)).await;
-            let (workers, leaving) = (cluster.app::<Keyed>(0), cluster.node(1));
+            let workers = cluster.app::<Keyed>(0);
             ask_all(&workers, KEYS, &Task::Count).await;
-            let is_leaving =
-                |key: &usize| workers.at(&key.to_string()).node().unwrap() == leaving.view().local().id;
-            let lost: Vec<_> = (0..SLOW).filter(is_leaving).filter(|_| !is_finished).collect();
             let leave = async {
                 sleep(ms(50)).await;
                 cluster.terminate(1, secs(grace_period)).await
             };
             let slow = Task::Wait(ms(request_time));
-            let (_, report) = tokio::join!(ask_all(&workers, SLOW, &slow), leave);
-
-            let counts = ask_all(&workers, KEYS, &Task::Count).await;
-            assert_eq!((0..KEYS).filter(|key| counts[*key] == Ok(1)).collect::<Vec<_>>(), lost);
-            assert_eq!(report.lost_states, lost.len() as u64);
-            assert_eq!(
-                losses(&leaving),
-                if is_finished { vec![] } else { vec![("slow_actor", report.lost_states)] }
-            );
+            let (results, report) = tokio::join!(ask_all(&workers, SLOW, &slow), leave);
+            assert_eq!((results.iter().all(Result::is_ok), report.lost_states), (is_finished, 0));
             assert_eq!(log.with("did not stop in time").is_empty(), is_finished);
+
+            let expected = [vec![Ok(3); SLOW], vec![Ok(2); KEYS - SLOW]].concat();
+            assert_eq!(ask_all(&workers, KEYS, &Task::Count).await, expected);
         });
     }
 }
@@ -91,22 +84,23 @@ fn last_replica_waits_for_a_successor_and_reports_its_states_if_none_comes() {
 }
 
 #[test]
-fn leave_reports_the_states_of_a_blocked_thread_and_peers_report_a_crash() {
+fn leave_of_a_blocked_thread_loses_only_the_last_copies_and_peers_report_a_crash() {
     with_log(async |cluster, log| {
         cluster.start(3, app(&None)).await;
         sleep(secs(3)).await;
         let workers = cluster.app::<Keyed>(0);
         ask_all(&workers, 60, &Task::Count).await;
         sleep(secs(1)).await;
-        let states = cluster.app::<Keyed>(2).stats().unwrap().states as u64;
         let (_, report) = tokio::join!(biased; cluster.block(2, secs(6)), cluster.terminate(2, secs(5)));
-        assert!(states > 0 && report.lost_states == states, "{states}, {report:?}");
-        assert_eq!(log.with("their thread is blocked").len(), 1);
+        assert_eq!((report.lost_states, ask_all(&workers, 60, &Task::Count).await), (0, vec![Ok(2); 60]));
 
         cluster.kill(1).await;
         sleep(secs(20)).await;
         assert_eq!(workers.stats().unwrap().lost_hosts, 1);
-        assert!(log.with("its keys start without their states")[0].text.contains("replica-2"));
+        assert!(log.with("its keys continue from their backups")[0].text.contains("replica-2"));
+
+        let (_, report) = tokio::join!(biased; cluster.block(0, secs(6)), cluster.terminate(0, secs(5)));
+        assert_eq!((report.lost_states, log.with("their thread is blocked").len()), (60, 1));
     });
 }
 
@@ -150,6 +144,36 @@ async fn resumed_starts_are_paced_and_retried_and_need_no_handoff(cluster: TestC
     is_database_down.set(false);
     sleep(secs(6)).await;
     assert_eq!((stats().keys, stats().dropped_states), (300, 0));
+}
+
+#[test]
+fn actors_without_a_state_resume_although_they_were_busy_but_not_after_their_idle_timeout() {
+    for lease_store in both_modes() {
+        TestCluster::run(1, async |cluster| {
+            let app = || {
+                let lease_store = lease_store.clone();
+                async move |node| {
+                    workers(&node, lease_store.clone()).await.resume_after_move().start().unwrap()
+                }
+            };
+            let actors = || cluster.app::<Keyed>(0).stats().unwrap().keys;
+            cluster.start(1, app()).await;
+            let workers = cluster.app::<Keyed>(0);
+            ask_all(&workers, 100, &Task::Count).await;
+            let began = Instant::now();
+            let slow = Task::Wait(secs(3));
+            let (results, ()) = tokio::join!(ask_all(&workers, 50, &slow), cluster.start(1, app()));
+            assert_eq!(results, vec![Ok(2); 50]);
+
+            cluster.terminate(0, secs(10)).await;
+            sleep(secs(300)).await;
+            cluster.rolling_deploy(app()).await;
+            tokio::time::sleep_until(began + secs(599)).await;
+            assert_eq!(actors(), 100);
+            sleep(secs(10)).await;
+            assert_eq!(actors(), 0);
+        });
+    }
 }
 
 #[test]

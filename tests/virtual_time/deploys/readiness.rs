@@ -79,14 +79,7 @@ async fn map_that_opens_during_a_partition_delays_readiness_until_it_has_the_ent
 #[cluster_test(seeds = 3)]
 async fn new_host_is_ready_only_when_it_has_received_its_keys(cluster: TestCluster) {
     let shop = Shop::new(cluster.seed().is_multiple_of(2));
-    let app = || {
-        let app = shop.app(Release::Plain);
-        async move |node: Cluster| {
-            let carts = app(node.clone()).await;
-            node.add_readiness_check(&carts);
-            carts
-        }
-    };
+    let app = || shop.app(Release::Plain);
     cluster.start(2, app()).await;
     shop.fill(&cluster, 100).await;
 
@@ -94,7 +87,7 @@ async fn new_host_is_ready_only_when_it_has_received_its_keys(cluster: TestClust
     cluster.network().set_default(Link { latency: ms(200)..ms(200), ..Link::default() });
     cluster.start(1, app()).await;
     let stats = cluster.app::<Keyed>(2).stats().unwrap();
-    assert!(stats.waiting_slots == 0 && stats.open_slots > 200 && stats.states > 10, "{stats:?}");
+    assert!(stats.waiting_slots == 0 && stats.open_slots > 200 && stats.keys > 10, "{stats:?}");
 }
 
 #[cluster_test]

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use actix::prelude::*;
 use actix_memberlist::testing::TestCluster;
-use actix_memberlist::{AskError, Cause, Cluster, Json, NodeId, NotSent, PeerMessage, SendError};
+use actix_memberlist::{AskError, Cause, Cluster, NodeId, NotSent, PeerMessage, SendError};
 use actix_memberlist_services::{
     ActorKey, Keyed, KeyedBuilder, KeyedError, MemoryLeaseStore, NotHandled, Services,
 };
@@ -53,27 +53,15 @@ struct Close;
 /// The first state type. `alarm` is in milliseconds since 1970, and 0 after the timer has fired.
 #[derive(Clone, Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
-#[peer_message(kind = "shop.cart/1")]
+#[peer_message(kind = "services.state/1", json)]
 struct Saved {
     number: u64,
     alarm: u64,
     items: Vec<u64>,
 }
 
-/// The state type of [`Release::Swapped`], which is incompatible with [`Saved`].
-#[derive(Message, PeerMessage, Serialize, Deserialize)]
-#[rtype(result = "()")]
-#[peer_message(kind = "shop.cart/1")]
-struct Swapped {
-    alarm: u64,
-    number: u64,
-    items: Vec<u64>,
-}
-
-/// The state type of [`Release::JsonWithNote`].
-#[derive(Message, PeerMessage, Serialize, Deserialize)]
-#[rtype(result = "()")]
-#[peer_message(kind = "shop.cart/1")]
+/// The state type of [`Release::WithNote`] and [`Release::Migrating`].
+#[derive(Serialize, Deserialize)]
 struct WithNote {
     #[serde(default)]
     note: Option<String>,
@@ -81,49 +69,32 @@ struct WithNote {
     saved: Saved,
 }
 
-/// The state type and the limits of a release.
+/// The state type and the options of a release.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Release {
+    /// Sets no option.
     Plain,
-    /// Two fields are swapped.
-    Swapped,
-    Json,
-    /// Adds an optional field. This release also migrates the states of `Plain`.
-    JsonWithNote,
-    OtherLimits,
-    /// Uses `keep_state`, with the state of `Json`.
-    Kept,
+    /// Adds an optional field.
+    WithNote,
+    /// Has another `KIND`, which the other releases cannot read.
+    Migrating,
+    WithOptions,
 }
 
 impl Release {
-    /// Sets the state type and the limits of the carts.
     fn configure(self, carts: KeyedBuilder<Cart>) -> KeyedBuilder<Cart> {
         match self {
-            Self::Plain => carts.hand_over(Cart::save, Cart::restore),
-            Self::Swapped => carts.hand_over(
-                |cart| {
-                    let Saved { number, alarm, items } = cart.save();
-                    Swapped { alarm, number, items }
-                },
-                |cart, Swapped { alarm, number, items }| cart.restore(Saved { number, alarm, items }),
+            Self::Plain => carts.keep_state_with(Cart::save, Cart::restore),
+            Self::WithNote => carts.keep_state_with(
+                |cart| WithNote { note: Some("gift".into()), saved: cart.save() },
+                |cart, WithNote { saved, .. }| cart.restore(saved),
             ),
-            Self::Json => carts.hand_over(|cart| Json(cart.save()), |cart, Json(saved)| cart.restore(saved)),
-            Self::JsonWithNote => carts
-                .hand_over(
-                    |cart| Json(WithNote { note: Some("gift".into()), saved: cart.save() }),
-                    |cart, Json(WithNote { saved, .. })| cart.restore(saved),
-                )
-                .migrate_from(|saved: Saved| Json(WithNote { note: None, saved })),
-            Self::OtherLimits => {
-                carts.hand_over(Cart::save, Cart::restore).idle(secs(7200)).stop_within(secs(20))
-            }
-            Self::Kept => {
-                let restore = |cart: &mut Cart, saved: Option<Saved>| {
-                    if let Some(saved) = saved {
-                        cart.restore(saved);
-                    }
-                };
-                carts.keep_state_with(|cart| cart.saved.clone(), restore).state_kind(Saved::KIND)
+            Self::Migrating => Self::WithNote
+                .configure(carts)
+                .state_kind("shop.cart/2")
+                .migrate_from(|saved: Saved| WithNote { note: None, saved }),
+            Self::WithOptions => {
+                Self::Plain.configure(carts).idle(secs(7200)).stop_within(secs(20)).resume_after_move()
             }
         }
     }
@@ -181,13 +152,7 @@ impl Shop {
             }
         };
 
-        let carts = carts
-            .handles::<Add>()
-            .handles::<Look>()
-            .handles::<Close>()
-            .idle(secs(86_400))
-            .resume_after_move();
-        release.configure(carts)
+        release.configure(carts.handles::<Add>().handles::<Look>().handles::<Close>())
     }
 
     /// Competes for the singleton job, which runs forever unless it panics.
@@ -277,7 +242,7 @@ impl Shop {
     fn record_failure(&self, key: &str, error: &KeyedError, hosts: Vec<NodeId>) {
         let mut ledger = self.ledger.borrow_mut();
         let text = format!("{key}: {error}");
-        if ledger.has_backups && error.is_outcome_unknown() {
+        if ledger.may_fail && error.is_outcome_unknown() {
             let is_host_dead =
                 *error == KeyedError::Unknown(AskError::NotSent(NotSent::Unknown(Cause::PeerDead)));
             let outcome = UnknownOutcome { text, hosts, is_host_dead, failed_at: Instant::now() };
@@ -378,8 +343,8 @@ impl Cart {
         self.saved.as_mut().expect("the cart has started")
     }
 
-    fn save(&mut self) -> Saved {
-        self.state().clone()
+    fn save(&self) -> Saved {
+        self.saved.clone().expect("the cart has started")
     }
 
     /// Adds an item, and returns the number of the cart.

@@ -79,7 +79,7 @@ async fn deadline_holds_with_a_hung_server_a_hung_actor_and_too_long_a_drain(clu
     let report = shutdown.run(pending()).await.unwrap();
 
     assert!(began.elapsed() <= secs(10), "{:?}", began.elapsed());
-    assert!(report.announced && report.requests_abandoned && report.lost_states > 0, "{report:?}");
+    assert!(report.announced && report.requests_abandoned && report.lost_states == 0, "{report:?}");
     assert_eq!(state_of_first(&cluster).await, MemberState::Left);
 }
 

@@ -8,7 +8,7 @@ use memberlist_tests::{cluster_test, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::worker::{Count, Task, Worker, app, ask_all, losses, with_log, workers};
+use super::worker::{Task, Worker, app, ask_all, with_log, workers};
 
 macro_rules! message {
     ($name:ident $fields:tt as $kind:literal -> $result:literal) => {
@@ -19,10 +19,19 @@ macro_rules! message {
     };
 }
 
-message!(Old { count: u32, limit: u32 } as "state/1" -> "()");
-message!(Swapped { limit: u32, count: u32 } as "state/1" -> "()");
-message!(Signed { count: i32, limit: u32 } as "state/1" -> "()");
-message!(Added { count: u32, limit: u32, note: Option<String> } as "state/1" -> "()");
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "()")]
+#[peer_message(kind = "state/1", json)]
+struct Old {
+    count: u32,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Renamed {
+    total: u32,
+}
+
+message!(Count { count: u32 } as "count/1" -> "()");
 message!(Pay {} as "pay/1" -> "Receipt");
 message!(PayWithFee {} as "pay/1" -> "ReceiptWithFee");
 
@@ -54,47 +63,22 @@ fn release(describe: Describe) -> impl AsyncFn(Cluster) -> Keyed {
 
 fn old(workers: KeyedBuilder<Worker>) -> KeyedBuilder<Worker> {
     workers
-        .hand_over(|worker| Old { count: worker.0.get(), limit: 5000 }, |worker, old| worker.0.set(old.count))
+        .keep_state_with(|worker| Old { count: worker.0.get() }, |worker, old| worker.0.set(old.count))
+        .state_kind(Old::KIND)
 }
 
-fn swapped(workers: KeyedBuilder<Worker>) -> KeyedBuilder<Worker> {
-    workers.hand_over(
-        |worker| Swapped { limit: 0, count: worker.0.get() },
-        |worker, new| worker.0.set(new.count),
-    )
-}
-
-#[test]
-fn incompatible_states_are_dropped_counted_and_logged_when_they_arrive() {
-    let releases: [(Describe, &str); 5] = [
-        (swapped, "`count` is written as number 1 and read as number 2"),
-        (
-            |new| new.hand_over(|_| Signed { count: 0, limit: 0 }, |_, _| unreachable!()),
-            "written as u32 and read as i32",
-        ),
-        (|new| new.hand_over(|_| Added { count: 0, limit: 0, note: None }, |_, _| unreachable!()), "`note`"),
-        (|new| new.hand_over(|_| Count(0), |_, _| unreachable!()), "accepts the KIND"),
-        (|new| new, "accepts the KIND"),
-    ];
-    for (describe, cause) in releases {
-        with_log(async |cluster, log| {
-            cluster.start(1, release(old)).await;
-            ask_all(&cluster.app(0), 10, &Task::Count).await;
-            let reports = cluster.rolling_deploy(release(describe)).await;
-            assert_eq!((reports[0].lost_states, losses(&cluster.node(0))), (10, vec![("incompatible", 10)]));
-            let line = &log.with("this release cannot read them")[0];
-            assert!(line.fields.contains(cause) && line.fields.contains("replica-1"), "{line:?}");
-            assert_eq!(ask_all(&cluster.app(0), 10, &Task::Count).await, vec![Ok(1); 10]);
-        });
-    }
+fn renamed(workers: KeyedBuilder<Worker>) -> KeyedBuilder<Worker> {
+    workers
+        .keep_state_with(|worker| Renamed { total: worker.0.get() }, |worker, new| worker.0.set(new.total))
+        .state_kind(Old::KIND)
 }
 
 #[cluster_test]
 async fn states_migrate_through_a_chain_even_if_the_types_share_a_kind(cluster: TestCluster) {
     let new: Describe = |workers| {
-        swapped(workers)
-            .migrate_from(|Count(count)| Swapped { limit: 0, count })
-            .migrate_from(|old: Old| Count(old.count + 10))
+        renamed(workers)
+            .migrate_from(|Count { count }| Renamed { total: count })
+            .migrate_from(|old: Old| Count { count: old.count + 10 })
     };
     cluster.start(1, release(old)).await;
     ask_all(&cluster.app(0), 10, &Task::Count).await;
@@ -109,9 +93,9 @@ async fn states_migrate_through_a_chain_even_if_the_types_share_a_kind(cluster: 
 async fn migration_that_does_not_reach_the_state_type_is_refused_at_the_start(cluster: TestCluster) {
     cluster.start(1, async |_| ()).await;
     let broken: [Describe; 3] = [
-        |workers| swapped(workers).migrate_from(|old: Old| old.count),
-        |workers| swapped(workers).migrate_from(|old: Old| old),
-        |workers| workers.migrate_from(|old: Old| Count(old.count)),
+        |workers| renamed(workers).migrate_from(|old: Old| old.count),
+        |workers| renamed(workers).migrate_from(|old: Old| old),
+        |workers| workers.migrate_from(|old: Old| Count { count: old.count }),
     ];
     for describe in broken {
         let error = describe(workers(&cluster.node(0), None).await).start().unwrap_err();

@@ -30,10 +30,6 @@ pub enum Task {
     PanicLater,
 }
 
-#[derive(Message, PeerMessage, Serialize, Deserialize)]
-#[rtype(result = "()")]
-pub struct Count(pub u32);
-
 #[derive(Default)]
 pub struct Worker(pub Rc<Cell<u32>>);
 
@@ -70,7 +66,7 @@ pub fn both_modes() -> [Option<MemoryLeaseStore>; 2] {
     [None, Some(MemoryLeaseStore::default())]
 }
 
-/// Returns a builder for workers without state handoff.
+/// Returns a builder for workers without a kept state.
 pub async fn workers(node: &Cluster, lease_store: Option<MemoryLeaseStore>) -> KeyedBuilder<Worker> {
     let services = Services::start(node).await.unwrap();
     let builder = match lease_store {
@@ -81,10 +77,10 @@ pub async fn workers(node: &Cluster, lease_store: Option<MemoryLeaseStore>) -> K
 }
 
 pub fn keeping_counts(workers: KeyedBuilder<Worker>) -> KeyedBuilder<Worker> {
-    workers.hand_over(|worker| Count(worker.0.get()), |worker, Count(count)| worker.0.set(count))
+    workers.keep_state_with(|worker| worker.0.get(), |worker, count| worker.0.set(count))
 }
 
-/// Returns an application whose workers hand off their counts.
+/// Returns an application whose workers keep their counts.
 pub fn app(lease_store: &Option<MemoryLeaseStore>) -> impl AsyncFn(Cluster) -> Keyed + use<> {
     let lease_store = lease_store.clone();
     async move |node| keeping_counts(workers(&node, lease_store.clone()).await).start().unwrap()

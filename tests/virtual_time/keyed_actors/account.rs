@@ -26,11 +26,6 @@ pub struct Deposit(pub u64);
 #[peer_message(kind = "account.Balance/1")]
 pub struct Balance;
 
-/// The handoff state: the actor's index among the actors of its key.
-#[derive(Message, PeerMessage, Serialize, Deserialize)]
-#[rtype(result = "()")]
-struct Predecessor(usize);
-
 /// The faults injected into the accounts on one node.
 #[derive(Default)]
 pub struct AccountFaults {
@@ -81,12 +76,7 @@ impl Account {
     }
 
     pub fn describe(builder: KeyedBuilder<Self>) -> KeyedBuilder<Self> {
-        builder.handles::<Deposit>().handles::<Balance>().hand_over(
-            |account| Predecessor(account.place),
-            |account, Predecessor(from)| {
-                account.branch.ledger.borrow_mut().restore(&account.key, account.place, from)
-            },
-        )
+        builder.handles::<Deposit>().handles::<Balance>()
     }
 }
 

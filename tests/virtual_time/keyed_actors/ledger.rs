@@ -14,7 +14,6 @@ use super::storage::Tables;
 pub struct Start {
     pub node: usize,
     pub token: Option<u64>,
-    pub has_state: bool,
     pub has_worked: bool,
     /// Whether the actor's process has terminated.
     pub is_orphan: bool,
@@ -54,7 +53,7 @@ impl Ledger {
             self.violations.push(format!("{key} started while {running:?} was still running"));
         }
 
-        starts.push(Start { node, token, has_state: false, has_worked: false, is_orphan: false, end: None });
+        starts.push(Start { node, token, has_worked: false, is_orphan: false, end: None });
         starts.len() - 1
     }
 
@@ -71,17 +70,6 @@ impl Ledger {
                 starts[actor],
                 starts[actor + 1]
             ));
-        }
-    }
-
-    /// Records that an actor has received a predecessor's state.
-    pub fn restore(&mut self, key: &str, actor: usize, from: usize) {
-        self.of(key, actor).has_state = true;
-        let between = self.starts[key][from + 1..actor].iter().find(|start| start.has_worked);
-        if self.is_exclusive
-            && let Some(newer) = between
-        {
-            self.violations.push(format!("{key} received a state older than {newer:?}"));
         }
     }
 

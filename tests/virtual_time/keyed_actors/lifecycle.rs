@@ -92,11 +92,6 @@ impl Handler<Toil> for Counter {
     }
 }
 
-/// The state of a [`Counter`], with padding that makes it large.
-#[derive(Message, PeerMessage, Serialize, Deserialize)]
-#[rtype(result = "()")]
-struct Saved(u32, bytes::Bytes);
-
 async fn start(key: ActorKey, stopped: Stopped) -> Result<Counter, Box<dyn Error>> {
     match &*key {
         "fails" => return Err("no such row".into()),
@@ -275,35 +270,27 @@ fn future_of_a_handler_ends_with_its_actor() {
 
 #[test]
 fn handoff_works_over_a_slow_network_within_the_message_size_limit() {
-    for (size, count) in [(100 << 10, 2), (2 << 20, 1)] {
-        paused(async {
-            let world = World::cluster(1, Config { max_message_size: 1 << 20, ..Config::lan() }, 2).await;
-            let host = async |i: usize| {
-                let services = Services::start(&world.nodes[i]).await.unwrap();
-                let builder = services.keyed("counter", async |key| start(key, Stopped::default()).await);
-                let save = move |counter: &mut Counter| Saved(counter.count, vec![0; size].into());
-                builder
-                    .handles::<Order>()
-                    .hand_over(save, |counter, saved| counter.count = saved.0)
-                    .start()
-                    .unwrap()
-            };
-            let count_all = async |counters: &Keyed| {
-                join_all((0..20).map(|i| counters.at(&i.to_string()).ask(&Order::Count, secs(5)))).await
-            };
-            let old = host(0).await;
-            assert_eq!(count_all(&old).await, vec![Ok(1); 20]);
-            // The new host has only just appeared, as in a deploy of a single replica.
-            let new = host(1).await;
-            sleep(ms(100)).await;
-            world.network.set_default(Link { latency: ms(80)..ms(81), ..Link::default() });
-            world.nodes[0].leave(secs(30)).await.unwrap();
-            world.kill(0).await;
-            assert_eq!(count_all(&new).await, vec![Ok(count); 20]);
-            sleep(secs(1)).await;
-            assert_eq!(old.stats().unwrap().dropped_states, if count == 2 { 0 } else { 20 });
-        });
-    }
+    // Each key takes over 1 kB, so the keys need several responses.
+    const KEYS: usize = 1500;
+    paused(async {
+        let world = World::cluster(1, Config { max_message_size: 1 << 20, ..Config::lan() }, 2).await;
+        let host = async |i: usize| {
+            let services = Services::start(&world.nodes[i]).await.unwrap();
+            let builder = services.keyed("counter", async |key| start(key, Stopped::default()).await);
+            builder.handles::<Order>().resume_after_move().start().unwrap()
+        };
+        let old = host(0).await;
+        let counts = (0..KEYS).map(|key| old.at(&format!("{key:1000}")).ask(&Order::Count, secs(5)));
+        assert_eq!(join_all(counts).await, vec![Ok(1); KEYS]);
+
+        // The new host has only just appeared, as in a deploy of a single replica.
+        let new = host(1).await;
+        world.network.set_default(Link { latency: ms(80)..ms(81), ..Link::default() });
+        world.nodes[0].leave(secs(30)).await.unwrap();
+        world.kill(0).await;
+        sleep(secs(2)).await;
+        assert_eq!((new.stats().unwrap().keys, old.stats().unwrap().dropped_states), (KEYS, 0));
+    });
 }
 
 #[test]

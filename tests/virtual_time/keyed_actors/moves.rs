@@ -1,4 +1,4 @@
-//! Planned moves: how many keys move, how long they stall, and which states are handed off. Also the cost of
+//! Planned moves: how many keys move, and how long they stall. Also the cost of
 //! idle keys.
 
 use std::cell::Cell;
@@ -33,7 +33,7 @@ fn restarted(bank: &Bank, before: &mut BTreeMap<String, usize>) -> usize {
 }
 
 #[test]
-fn join_or_leave_among_ten_nodes_moves_about_a_tenth_of_the_keys_with_their_states() {
+fn join_or_leave_among_ten_nodes_moves_about_a_tenth_of_the_keys() {
     for mode in BOTH_MODES {
         paused(async {
             let (mut bank, mut starts) = (Bank::open(1, mode, 9).await, BTreeMap::new());
@@ -49,10 +49,7 @@ fn join_or_leave_among_ten_nodes_moves_about_a_tenth_of_the_keys_with_their_stat
             println!("{mode:?}: of 1,000 keys, {came} moved on a join and {went} on a leave");
             assert!([came, went].iter().all(|moved| (70..130).contains(moved)), "{mode:?}: {came}, {went}");
             for pair in bank.ledger.borrow().starts.values().flat_map(|starts| starts.windows(2)) {
-                assert!(
-                    pair[0].end == Some(Some(StopReason::Moved)) && pair[1].has_state,
-                    "{mode:?}: {pair:?}"
-                );
+                assert_eq!(pair[0].end, Some(Some(StopReason::Moved)), "{mode:?}: {pair:?}");
             }
             bank.check();
         });
@@ -90,13 +87,6 @@ async fn stalls(bank: &mut Bank, n: usize, during: impl AsyncFnOnce(&mut Bank)) 
     stalls
 }
 
-/// Returns the number of actors that handled a request without their predecessor's state.
-fn lost_states(bank: &Bank) -> usize {
-    let ledger = bank.ledger.borrow();
-    let successors = ledger.starts.values().flat_map(|starts| &starts[1..]);
-    successors.filter(|start| start.has_worked && !start.has_state).count()
-}
-
 #[test]
 fn keys_stall_for_less_than_100_ms_while_ten_nodes_join_at_once_and_all_are_replaced() {
     const KEYS: usize = if cfg!(debug_assertions) { 30 } else { 200 };
@@ -120,7 +110,6 @@ fn keys_stall_for_less_than_100_ms_while_ten_nodes_join_at_once_and_all_are_repl
             println!("{mode:?}: median stall {median:?}, maximum {longest:?}; up to {most} moves");
             assert!(stalls.len() == KEYS && longest < ms(100), "{mode:?}: {stalls:?}");
             assert!(most <= 8, "{mode:?}: {most} moves");
-            assert_eq!(lost_states(&bank), 0, "{mode:?}");
             bank.check();
         });
     }
@@ -137,7 +126,6 @@ fn keys_stall_for_less_than_100_ms_while_most_nodes_leave_at_once() {
             });
             let stalls = stalls.await;
             assert!(stalls.len() > 10 && stalls.iter().all(|stall| *stall < ms(100)), "{mode:?}: {stalls:?}");
-            assert_eq!(lost_states(&bank), 0, "{mode:?}, seed {seed}");
             bank.check();
         });
     }
@@ -156,7 +144,6 @@ fn keys_of_a_killed_node_restart_on_another_host_without_state() {
             assert_eq!(bank.processes[0].deposit(&key, secs(20)).await, Ok(Some(2)));
             println!("{mode:?}: a key recovered {:?} after a crash", begin.elapsed());
             assert!(begin.elapsed() < limit, "{mode:?}: {:?}", begin.elapsed());
-            assert!(!bank.ledger.borrow().starts[&key][1].has_state);
         });
     }
 }
@@ -239,7 +226,6 @@ fn actor_on_the_larger_side_reloads_what_the_smaller_side_has_stored() {
         bank.world.network.heal();
         sleep(secs(60)).await;
         assert_eq!(bank.processes[1].deposit(&key, secs(1)).await, Ok(Some(3)));
-        assert!(bank.ledger.borrow().starts[&key].last().unwrap().has_state);
     });
 }
 

@@ -29,6 +29,9 @@ pub struct Plan {
     /// The time after which a replica that was told to stop is killed.
     pub grace: Duration,
     pub resumes_after_move: bool,
+    /// Whether the releases set no lifetime, so that the states never expire.
+    pub has_default_lifetime: bool,
+    pub has_strict_check: bool,
     /// Whether the lifetime is set with `keep_for` instead of `idle`.
     pub has_keep_for: bool,
     pub lifetime: Duration,
@@ -144,6 +147,8 @@ impl Plan {
         // Large clusters and long waits are rare, because they take most of the CPU time.
         let sizes: &[usize] =
             if rng.random_ratio(1, 12) { &[5, 6, 6, 6, 8, 12] } else { &[2, 2, 3, 3, 3, 4] };
+        // Half of the plans set no option.
+        let has_options = rng.random();
         let mut plan = Self {
             replicas: pick(rng, sizes),
             lease: rng.random_ratio(2, 5).then(|| secs(pick(rng, &[5, 5, 15, 60]))),
@@ -151,11 +156,14 @@ impl Plan {
             has_wan_preset: false,
             has_graceful_shutdown: rng.random(),
             grace: pick(rng, &[ms(300), secs(3), FULL_GRACE, FULL_GRACE, FULL_GRACE]),
-            resumes_after_move: rng.random_ratio(1, 4),
-            has_keep_for: rng.random(),
-            lifetime: if rng.random_ratio(1, 5) { secs(40) } else { LONG_LIFETIME },
+            resumes_after_move: has_options && rng.random_ratio(1, 3),
+            has_default_lifetime: !has_options,
+            has_strict_check: has_options && rng.random(),
+            has_keep_for: has_options && rng.random_ratio(2, 3),
+            lifetime: if has_options && rng.random_ratio(2, 5) { secs(40) } else { LONG_LIFETIME },
             idle: None,
-            backup_interval: rng.random_ratio(1, 6).then(|| ms(pick(rng, &[200, 5000, 60_000]))),
+            backup_interval: (has_options && rng.random_ratio(1, 3))
+                .then(|| ms(pick(rng, &[200, 5000, 60_000]))),
             carts: pick(rng, &[8, 40, 40, 120]),
             padding: pick_weighted(rng, &[(0, 12), (2000, 6), (20_000, 5), (300_000, 1)]),
             has_hash_maps: rng.random(),

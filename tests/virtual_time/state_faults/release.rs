@@ -61,7 +61,14 @@ impl Release {
         let shutdown = plan.has_graceful_shutdown.then(|| GracefulShutdown::on_signal(&node).unwrap());
 
         let mut carts = self.keep_state(builder(&campaign, &node).await);
-        carts = if plan.has_keep_for { carts.keep_for(self.lifetime) } else { carts.idle(self.lifetime) };
+        if plan.has_keep_for {
+            carts = carts.keep_for(self.lifetime);
+        } else if !plan.has_default_lifetime {
+            carts = carts.idle(self.lifetime);
+        }
+        if plan.has_strict_check {
+            carts = carts.with_readiness_check();
+        }
         if let Some(idle) = plan.idle {
             carts = carts.idle(idle);
         }
@@ -72,7 +79,6 @@ impl Release {
             carts = carts.resume_after_move();
         }
         let carts = carts.handles::<Perform>().handles::<AddAfter>().handles::<Share>().start().unwrap();
-        node.add_readiness_check(&carts);
 
         if let Some(shutdown) = shutdown {
             spawn(serve(shutdown.deadline(plan.grace * 5 / 6)));

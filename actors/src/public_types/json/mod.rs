@@ -16,6 +16,7 @@ pub(crate) mod fields;
 mod position;
 mod renames;
 mod tracker;
+pub(crate) mod unknown;
 mod writer;
 
 #[cfg(test)]

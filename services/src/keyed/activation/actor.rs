@@ -5,8 +5,7 @@
 //! the [`Pump`], passes requests to the actor and saves it. This module controls the pump through the flags in
 //! [`Requests`].
 //!
-//! With `hand_over` ([`Saving::AtMove`]), the actor is saved once, when its key moves. With `keep_state`
-//! ([`Saving::Always`]), it is saved whenever it has run, or at the interval of `back_up_every`. A *baseline* is the
+//! With `keep_state`, the actor is saved whenever it has run, or at the interval of `back_up_every`. A *baseline* is the
 //! actor's encoding just after its start or restore, which shows whether a later save contains a change.
 
 use std::any::Any;
@@ -29,12 +28,11 @@ use super::panics::GuardedActor;
 use super::pump::{Handlers, Pump};
 use super::requests::{FinalSave, Requests};
 use super::runner::NewBody;
-use super::saving::Saving;
 use crate::keyed::clock;
 use crate::keyed::fencing::token::FencingToken;
 use crate::keyed::key::ActorKey;
 use crate::keyed::reporting::notices::Notice;
-use crate::keyed::saved_state::HandedState;
+use crate::keyed::saved_state::SavedState;
 use crate::keyed::state_types::DecodedState;
 
 /// Creates the actor for a key.
@@ -44,8 +42,7 @@ pub(crate) type Start<A> =
 /// A callback that loads the state saved by the key's previous actor into a new actor.
 pub(crate) type Restore<A> = Box<dyn Fn(&mut A, Box<dyn Any>)>;
 
-/// The application's callbacks for starting keyed actors, handling their messages and handing off their
-/// state.
+/// The application's callbacks for starting keyed actors, restoring their state and handling their messages.
 pub(crate) struct ActorHooks<A: Actor<Context = Context<A>>> {
     pub(crate) start: Start<A>,
     pub(crate) restore: Option<Restore<A>>,
@@ -67,8 +64,7 @@ impl<A: Actor<Context = Context<A>>> ActorHooks<A> {
     }
 
     async fn start_actor(&self, activation: Arc<Activation>) -> Result<Box<StartedActor<A>>, String> {
-        // The activation keeps the state until the actor exists, so that a failed start does not lose it.
-        let previous_state = lock(&activation.state).clone();
+        let previous_state = lock(&activation.state).take();
         let decoded_state = match &previous_state {
             Some(state) => self.decode_state(state, &activation)?,
             None => None,
@@ -76,7 +72,6 @@ impl<A: Actor<Context = Context<A>>> ActorHooks<A> {
 
         let starting = (self.start)(activation.key.clone(), activation.token);
         let mut actor = starting.await.map_err(|error| error.to_string())?;
-        *lock(&activation.state) = None;
 
         let mut baseline = None;
         if let Some(restore) = &self.restore
@@ -85,7 +80,7 @@ impl<A: Actor<Context = Context<A>>> ActorHooks<A> {
             restore(&mut actor, value);
             // Without a baseline, a migrated state counts as changed and is saved. A later release can then drop
             // the migration. A state that has never changed gets its baseline from the pump, after `started`.
-            if let Saving::Always(saver) = &self.handlers.saving
+            if let Some(saver) = &self.handlers.saver
                 && !is_migrated
                 && !activation.starts_untouched.load()
             {
@@ -93,17 +88,15 @@ impl<A: Actor<Context = Context<A>>> ActorHooks<A> {
             }
         }
 
-        self.record_creation(&activation, previous_state.as_deref());
-        // `has_state` is now true only with `hand_over`, where no store has a copy of the state.
-        let handed_state = if activation.has_state() { previous_state } else { None };
-        let requests = Requests::new(activation, &self.handlers.saving, baseline);
-        Ok(Box::new(StartedActor::new(actor, self.handlers.clone(), requests, handed_state)))
+        record_creation(&activation, previous_state.as_deref());
+        let requests = Requests::new(activation, self.handlers.saver.as_ref(), baseline);
+        Ok(Box::new(StartedActor::new(actor, self.handlers.clone(), requests)))
     }
 
     /// Decodes the state of the key's previous actor, and lets the host report a state that cannot be read.
     fn decode_state(
         &self,
-        state: &HandedState,
+        state: &SavedState,
         activation: &Activation,
     ) -> Result<Option<DecodedState>, String> {
         match self.handlers.state_types.read(state) {
@@ -114,19 +107,17 @@ impl<A: Actor<Context = Context<A>>> ActorHooks<A> {
             }
         }
     }
+}
 
-    fn record_creation(&self, activation: &Activation, previous_state: Option<&HandedState>) {
-        let hands_over = matches!(self.handlers.saving, Saving::AtMove(_));
-        activation.set_has_state(hands_over);
-        activation.is_created.store(true);
+fn record_creation(activation: &Activation, previous_state: Option<&SavedState>) {
+    activation.is_created.store(true);
 
-        // A move does not count as activity, or daily deploys would keep abandoned keys forever.
-        let last_active = match previous_state.and_then(|state| state.last_request) {
-            Some(last_request) if activation.is_resumed.load() => last_request,
-            _ => clock::now(),
-        };
-        activation.last_active.store(last_active);
-    }
+    // A move does not count as activity, or daily deploys would keep abandoned actors running forever.
+    let last_active = match previous_state.and_then(|state| state.last_request) {
+        Some(last_request) if activation.is_resumed.load() => last_request,
+        _ => clock::now(),
+    };
+    activation.last_active.store(last_active);
 }
 
 /// An actor that has started, together with its requests. The requests may outlive the actor.
@@ -134,25 +125,18 @@ struct StartedActor<A: Actor<Context = Context<A>>> {
     actor: GuardedActor<A>,
     handlers: Rc<Handlers<A>>,
     requests: Rc<Requests>,
-    /// The state of `hand_over`, which goes back to the host if the start fails.
-    handed_state: Option<Box<HandedState>>,
     /// The timer of `back_up_every`, which runs if the actor has been polled since it was last saved.
     save_timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl<A: Actor<Context = Context<A>>> StartedActor<A> {
-    fn new(
-        actor: A,
-        handlers: Rc<Handlers<A>>,
-        requests: Requests,
-        handed_state: Option<Box<HandedState>>,
-    ) -> Self {
+    fn new(actor: A, handlers: Rc<Handlers<A>>, requests: Requests) -> Self {
         let requests = Rc::new(requests);
         let mut ctx = Context::new();
         ctx.spawn(Pump { handlers: handlers.clone(), requests: requests.clone() });
         requests.own_futures.exclude_one();
 
-        Self { actor: GuardedActor::new(ctx, actor), handlers, requests, handed_state, save_timer: None }
+        Self { actor: GuardedActor::new(ctx, actor), handlers, requests, save_timer: None }
     }
 
     /// Polls the actor and the tasks of its handlers. Completes when the actor and all its requests have ended.
@@ -168,10 +152,6 @@ impl<A: Actor<Context = Context<A>>> StartedActor<A> {
             } else {
                 self.poll_actor(cx)
             };
-            // The start can no longer fail, so the state need not go back to the host.
-            if self.handed_state.is_some() && self.requests.activation.has_completed_start.load() {
-                self.handed_state = None;
-            }
             if let Poll::Ready(result) = polled {
                 self.end_actor(result, cx);
             }
@@ -193,9 +173,7 @@ impl<A: Actor<Context = Context<A>>> StartedActor<A> {
     #[cold]
     fn interrupt_outdated_actor(&mut self) {
         let Requests { activation, final_save, .. } = &*self.requests;
-        // No other host can have the state of `hand_over`, and interrupted handlers would leave it half-updated.
-        let hands_over = matches!(self.handlers.saving, Saving::AtMove(_)) && !activation.has_lost_state();
-        if !activation.is_stopping() || hands_over {
+        if !activation.is_stopping() {
             return;
         }
 
@@ -253,7 +231,7 @@ impl<A: Actor<Context = Context<A>>> StartedActor<A> {
     /// Is ready if `keep_state` must save the actor now: after every poll, or at the interval of `back_up_every`.
     #[inline]
     fn poll_save_due(&mut self, cx: &mut task::Context<'_>) -> Poll<()> {
-        let Saving::Always(saver) = &self.handlers.saving else { return Poll::Pending };
+        let Some(saver) = &self.handlers.saver else { return Poll::Pending };
         if self.requests.holds_responses() {
             return Poll::Ready(());
         }
@@ -275,14 +253,6 @@ impl<A: Actor<Context = Context<A>>> StartedActor<A> {
         let activation = &self.requests.activation;
         if result.is_ok() && activation.host.keeps_state() {
             self.requests.record_stop();
-        } else if result.is_ok() && !activation.has_lost_state() {
-            // `handed_state` still exists only if the actor has stopped during its start.
-            if self.requests.final_save.get() == FinalSave::NotSaved {
-                *lock(&activation.state) = self.handed_state.take();
-            }
-            // An actor that stops itself discards its state on purpose, so the state is not reported as lost.
-            let has_saved_state = lock(&activation.state).is_some();
-            activation.set_has_state(has_saved_state);
         }
 
         *lock(&activation.panic) = result.err();

@@ -150,10 +150,6 @@ impl Keys {
         }
     }
 
-    pub(crate) fn actors_with_state(&self) -> usize {
-        self.shared.actors_with_state.load()
-    }
-
     pub(crate) fn activation(&self, slot: Slot, key: &str) -> Option<&Arc<Activation>> {
         self.of_slot(slot).get(key)?.activation.as_ref()
     }
@@ -190,16 +186,13 @@ impl Keys {
         is_quiet
     }
 
-    /// Drops all actors that still have state to hand off. Their states are reported as lost immediately,
-    /// without waiting for the actors to end.
-    pub(crate) fn abandon_states(&self, loss: Loss, reporter: &mut Reporter) {
-        // With `keep_state`, only the changes since the last save are lost.
-        let loss = if self.shared.keeps_state() { Loss::Unsaved } else { loss };
-        reporter.count_lost(loss, self.actors_with_state(), String::new);
-
-        for activation in self.activations().filter(|activation| activation.has_state()) {
-            activation.set_has_state(false);
-            activation.stop(StopReason::Lost);
+    /// Drops all actors that have unsaved changes, and reports the loss without waiting for the actors to end.
+    pub(crate) fn abandon_unsaved(&self, reporter: &mut Reporter) {
+        for activation in self.activations() {
+            if activation.set_has_unsaved_changes(false) {
+                reporter.count_lost(Loss::Unsaved, 1, String::new);
+                activation.stop(StopReason::Lost);
+            }
         }
     }
 

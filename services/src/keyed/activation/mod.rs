@@ -25,20 +25,19 @@ use self::nested::CURRENT_ACTIVATION;
 use self::panics::catch;
 use self::shared::HostShared;
 use self::stop_deadline::StopDeadline;
-use self::unloading::Unloading;
 use super::clock::{self, Reading};
 use super::fencing::permit::Permit;
 use super::fencing::token::FencingToken;
 use super::handoff::busy_keys::late_state::LateState;
 use super::key::{ActorKey, StateOrigin, StopReason};
-use super::reporting::loss::Loss;
 use super::routing::queue::Queue;
-use super::saved_state::HandedState;
+use super::saved_state::SavedState;
 use super::turns;
 use crate::placement::hashing::Slot;
 
 pub(super) mod actor;
 pub(super) mod context;
+mod idleness;
 mod immediate;
 pub(super) mod keys;
 mod late_requests;
@@ -52,7 +51,6 @@ pub(super) mod runner;
 pub(super) mod saving;
 pub(super) mod shared;
 mod stop_deadline;
-pub(super) mod unloading;
 pub(super) mod workers;
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -118,18 +116,12 @@ pub(crate) struct Activation {
     may_be_outdated: AtomicCell<bool>,
 
     // The actor's state.
-    /// The actor's state while it is being handed off. Before the actor starts, this is the state received
-    /// from the key's previous actor. After the actor stops, this is the state that it saved.
-    pub(crate) state: Mutex<Option<Box<HandedState>>>,
+    /// The state of the key's previous actor, until this actor starts.
+    pub(crate) state: Mutex<Option<Box<SavedState>>>,
     /// Where the actor's saves go if the slot was released while this actor was still busy.
     pub(crate) late_state: OnceLock<Arc<LateState>>,
-    /// Whether this activation has actor state, either in the `state` field or inside the running actor. If
-    /// so, dropping that state is reported as a loss. With `keep_state`, only the unsaved changes of
-    /// `back_up_every` count.
-    has_state: AtomicCell<bool>,
-    /// The reason why the actor's state cannot be handed off, with details for the log. Set only if the reason
-    /// is known before the actor ends.
-    loss: Mutex<Option<(Loss, String)>>,
+    /// Whether the actor has responded since its last periodic save, so that dropping it counts as a loss.
+    has_unsaved_changes: AtomicCell<bool>,
     /// Whether the state is new or has never changed, and the actor has not finished `started`.
     pub(crate) starts_untouched: AtomicCell<bool>,
     has_failed_to_save: AtomicCell<bool>,
@@ -155,10 +147,9 @@ pub(crate) struct Activation {
     is_polling_tasks: AtomicCell<bool>,
     /// The time of the actor's last activity. Creating the actor, starting a request and responding to a request
     /// all count as activity.
-    last_active: AtomicCell<Instant>,
+    pub(crate) last_active: AtomicCell<Instant>,
     /// Whether the actor has passed its idle timeout, and is to stop unless it has work of its own.
     is_idle: AtomicCell<bool>,
-    pub(crate) unloading: AtomicCell<Unloading>,
 
     // The stop.
     self_stop: AtomicCell<SelfStop>,
@@ -203,8 +194,7 @@ impl Activation {
 
             state: Mutex::default(),
             late_state: OnceLock::new(),
-            has_state: AtomicCell::new(false),
-            loss: Mutex::default(),
+            has_unsaved_changes: AtomicCell::new(false),
             starts_untouched: AtomicCell::new(false),
             has_failed_to_save: AtomicCell::new(false),
 
@@ -219,7 +209,6 @@ impl Activation {
             poll_start: AtomicCell::new(clock::now()),
             is_polling_tasks: AtomicCell::new(false),
             is_idle: AtomicCell::new(false),
-            unloading: AtomicCell::new(Unloading::Never),
 
             self_stop: AtomicCell::new(SelfStop::Plain),
             stop_deadline: StopDeadline::default(),
@@ -249,20 +238,9 @@ impl Activation {
     /// Requests that the actor stop.
     pub(crate) fn stop(&self, reason: StopReason) {
         self.key.set_stop_reason(reason);
-
-        match reason {
-            // The state of an idle actor is dropped by design, and does not count as lost.
-            StopReason::Idle if !self.host.keeps_state() => self.set_has_state(false),
-            StopReason::Idle | StopReason::Moved | StopReason::Unloaded | StopReason::Deleted => {}
-            StopReason::Replaced => self.invalidate_state(Loss::Conflict, String::new()),
-            StopReason::Lost => {
-                // Only an actor with fenced placement has a token.
-                let has_lost_lease = !self.permit.presence.is_revoked() && self.token.is_some();
-                let loss = if has_lost_lease { Loss::LostLease } else { Loss::HostStopped };
-                self.invalidate_state(loss, String::new());
-                // An actor that is already stopping keeps its first stop reason, so only the lease end drops it now.
-                self.lease_end.store(Some(clock::now()));
-            }
+        // An actor that is already stopping keeps its first stop reason, so only the lease end drops it now.
+        if reason == StopReason::Lost {
+            self.lease_end.store(Some(clock::now()));
         }
 
         self.set_stop_deadline();
@@ -306,64 +284,23 @@ impl Activation {
     pub(crate) fn is_straggler(&self) -> bool {
         self.late_state.get().is_some()
     }
-}
 
-/// Tracking the actor's state, so that its loss can be reported.
-impl Activation {
-    fn has_state(&self) -> bool {
-        self.has_state.load()
-    }
+    /// Sets the flag, and updates the host's count of such actors. Returns the previous value.
+    pub(crate) fn set_has_unsaved_changes(&self, has_changes: bool) -> bool {
+        // Most calls change nothing, and a load is cheaper than a swap.
+        if self.has_unsaved_changes.load() == has_changes {
+            return has_changes;
+        }
 
-    /// Sets `has_state`, and updates the host's count of such actors.
-    pub(crate) fn set_has_state(&self, has_state: bool) {
         // Count first, so that a concurrent call on another thread cannot take the count below zero.
-        if has_state {
-            self.host.actors_with_state.fetch_add(1);
+        if has_changes {
+            self.host.unsaved_actors.fetch_add(1);
         }
-        let had_state = self.has_state.swap(has_state);
-        if had_state {
-            self.host.actors_with_state.fetch_sub(1);
+        let had_changes = self.has_unsaved_changes.swap(has_changes);
+        if had_changes {
+            self.host.unsaved_actors.fetch_sub(1);
         }
-    }
-
-    /// Marks the actor's state as lost, so that it is not handed off. If this is called several times, the
-    /// first reason is kept.
-    fn invalidate_state(&self, loss: Loss, details: String) {
-        lock(&self.loss).get_or_insert((loss, details));
-    }
-
-    fn has_lost_state(&self) -> bool {
-        lock(&self.loss).is_some()
-    }
-
-    /// Takes the saved state from an activation that has ended. If the state was lost, returns the reason and
-    /// its details as an error.
-    pub(crate) fn take_state(&self, ending: &Ending) -> Result<Option<HandedState>, (Loss, String)> {
-        let had_state = self.has_state();
-        self.set_has_state(false);
-        let known_loss = lock(&self.loss).take();
-        let saved_state = lock(&self.state).take();
-
-        if !had_state {
-            return Ok(None);
-        }
-        if self.host.keeps_state() {
-            // The store has the last saved state, so only the later changes are lost.
-            return Err((Loss::Unsaved, String::new()));
-        }
-        if let Some(loss) = known_loss {
-            return Err(loss);
-        }
-        if let Some(state) = saved_state {
-            return Ok(Some(*state));
-        }
-
-        match ending {
-            Ending::Panicked(why) | Ending::FailedStart(why) | Ending::FailedSave(why) => {
-                Err((Loss::Panic, why.clone()))
-            }
-            Ending::StopTimedOut | Ending::Stopped => Err((Loss::SlowActor, String::new())),
-        }
+        had_changes
     }
 }
 
@@ -490,7 +427,7 @@ impl Activation {
 
         let idle_at = self.last_active.load() + self.host.limits.idle;
         if now < idle_at {
-            Ok(self.check_unloading(now, idle_at))
+            Ok(idle_at)
         } else if self.has_unanswered_requests() || !self.queue.is_empty() {
             Ok(now + self.host.limits.idle)
         } else {

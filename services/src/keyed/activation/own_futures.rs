@@ -14,6 +14,7 @@ pub(super) struct OwnFutures {
     /// The handle of the last future that is accounted for.
     last_handle: Cell<SpawnHandle>,
     has_any: Cell<bool>,
+    had_address: Cell<bool>,
 }
 
 impl OwnFutures {
@@ -33,6 +34,14 @@ impl OwnFutures {
             self.has_any.set(true);
         }
         has_new
+    }
+
+    /// Returns whether the actor has ever had a future or an address, and so can run without requests.
+    pub(super) fn had_work<A: Actor<Context = Context<A>>>(&self, ctx: &mut Context<A>) -> bool {
+        if ctx.connected() {
+            self.had_address.set(true);
+        }
+        self.had_address.get() || self.has_any() || self.detect_new(ctx)
     }
 
     /// Returns whether any call of [`detect_new`](Self::detect_new) has found a future.

@@ -18,7 +18,7 @@ use std::time::Instant;
 use actix::dev::MessageResponse;
 use actix::prelude::*;
 use actix_memberlist::PeerMessage;
-use actix_memberlist::internal::{decode_received, instrument_response, lock, why_undecodable};
+use actix_memberlist::internal::{decode_received, instrument_response, why_undecodable};
 use futures_util::FutureExt;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
@@ -28,11 +28,9 @@ use tracing::Span;
 use super::context::SelfStop;
 use super::immediate::take_result;
 use super::requests::{Begun, FinalSave, Requests};
-use super::saving::Saving;
-use super::unloading::Unloading;
+use super::saving::Saver;
 use crate::keyed::clock;
 use crate::keyed::key::StopReason;
-use crate::keyed::reporting::loss::Loss;
 use crate::keyed::reporting::notices::Notice;
 use crate::keyed::routing::messages::{Outcome, Refusal, encode_result};
 use crate::keyed::routing::queue::Envelope;
@@ -49,15 +47,16 @@ pub(crate) type Begin<A> =
 /// The handlers and settings that the pumps of one thread share.
 pub(crate) struct Handlers<A: Actor<Context = Context<A>>> {
     by_index: Vec<Begin<A>>,
-    pub(crate) saving: Saving<A>,
+    /// `None` without `keep_state`.
+    pub(crate) saver: Option<Saver<A>>,
     pub(crate) state_types: Rc<StateTypes>,
     /// An empty set of tasks. A set takes over a kilobyte, so an actor gets its own only when it needs one.
     spare_tasks: Cell<Option<LocalSet>>,
 }
 
 impl<A: Actor<Context = Context<A>>> Handlers<A> {
-    pub(crate) fn new(by_index: Vec<Begin<A>>, saving: Saving<A>, state_types: Rc<StateTypes>) -> Self {
-        Self { by_index, saving, state_types, spare_tasks: Cell::new(None) }
+    pub(crate) fn new(by_index: Vec<Begin<A>>, saver: Option<Saver<A>>, state_types: Rc<StateTypes>) -> Self {
+        Self { by_index, saver, state_types, spare_tasks: Cell::new(None) }
     }
 }
 
@@ -90,17 +89,18 @@ impl<A: Actor<Context = Context<A>>> ActorFuture<A> for Pump<A> {
 
         let wants_save = self.requests.wants_save.take();
         if wants_save {
-            self.save(actor, cx);
+            self.save(actor, ctx, cx);
             if activation.has_failed_to_save.load() {
                 return Poll::Pending;
             }
         }
 
-        self.stop_if_quiet(ctx);
+        self.stop_if_idle(ctx);
         let must_stop =
             activation.key.stop_reason().is_some() || activation.self_stop.load() == SelfStop::Save;
         if must_stop && !activation.has_unanswered_requests() {
-            self.save_before_stop(actor, cx);
+            self.save(actor, ctx, cx);
+            self.requests.final_save.set(FinalSave::BeforeStop);
             ctx.stop();
             return Poll::Ready(());
         }
@@ -113,7 +113,7 @@ impl<A: Actor<Context = Context<A>>> ActorFuture<A> for Pump<A> {
     }
 }
 
-/// Following the actor's start, and stopping a quiet actor.
+/// Following the actor's start, and stopping an idle actor.
 impl<A: Actor<Context = Context<A>>> Pump<A> {
     /// Records what a poll of the pump proves: `started` has finished, and any `ctx.stop()` was cancelled by `stopping`.
     ///
@@ -122,7 +122,7 @@ impl<A: Actor<Context = Context<A>>> Pump<A> {
     fn record_running(&self, actor: &A) {
         let Requests { activation, baseline, final_save, .. } = &*self.requests;
         if activation.starts_untouched.load()
-            && let Saving::Always(saver) = &self.handlers.saving
+            && let Some(saver) = &self.handlers.saver
         {
             activation.starts_untouched.store(false);
             baseline.replace(saver.baseline(actor, None, &self.handlers.state_types));
@@ -135,32 +135,19 @@ impl<A: Actor<Context = Context<A>>> Pump<A> {
         final_save.set(FinalSave::NotSaved);
     }
 
-    /// Stops an actor that is idle or is due to be unloaded, provided that only a request could make it run again.
-    fn stop_if_quiet(&self, ctx: &mut Context<A>) {
+    /// Stops an actor that is idle, provided that only a request could make it run again.
+    fn stop_if_idle(&self, ctx: &mut Context<A>) {
         let Requests { activation, own_futures, .. } = &*self.requests;
-        let reason = if activation.is_idle.load() {
-            StopReason::Idle
-        } else if activation.unloading.load() == Unloading::Due {
-            StopReason::Unloaded
-        } else {
+        if !activation.is_idle.load() {
             return;
-        };
+        }
 
         activation.is_idle.store(false);
-        if !activation.queue.is_empty() || activation.is_stopping() {
-            return;
-        }
-        if reason == StopReason::Unloaded && self.requests.is_busy() {
-            activation.unloading.store(Unloading::Postponed);
-            return;
-        }
-
-        // The actor is not considered for unloading again. Either it stops now, or it has timers, streams or an
-        // address, and so can run without requests.
-        activation.unloading.store(Unloading::Never);
-        own_futures.detect_new(ctx);
-        if !own_futures.has_any() && !ctx.connected() {
-            activation.stop(reason);
+        if activation.queue.is_empty() && !activation.is_stopping() {
+            own_futures.detect_new(ctx);
+            if !own_futures.has_any() && !ctx.connected() {
+                activation.stop(StopReason::Idle);
+            }
         }
     }
 }
@@ -209,7 +196,7 @@ impl<A: Actor<Context = Context<A>>> Pump<A> {
 
         // The next handler may suspend the context again, and the earlier responses must not wait for it.
         if has_suspended_context.get() && self.requests.holds_responses() {
-            self.save(actor, cx);
+            self.save(actor, ctx, cx);
             if activation.has_failed_to_save.load() {
                 return false;
             }
@@ -270,14 +257,14 @@ impl<A: Actor<Context = Context<A>>> Pump<A> {
 impl<A: Actor<Context = Context<A>>> Pump<A> {
     /// Returns whether the state stays when the actor calls `ctx.stop()`.
     fn state_outlives_actor(&self) -> bool {
-        self.requests.activation.host.limits.keep_for.is_some()
+        self.requests.activation.host.limits.has_keep_for
     }
 
     /// Saves the actor for `keep_state`, which releases the responses that have waited for the save. A failure sets
     /// `has_failed_to_save` and `save_error`, which ends the actor after this poll.
-    fn save(&self, actor: &A, cx: &mut task::Context<'_>) {
-        let Saving::Always(saver) = &self.handlers.saving else { return };
-        let Requests { activation, held_responses, baseline, save_error, .. } = &*self.requests;
+    fn save(&self, actor: &A, ctx: &mut Context<A>, cx: &mut task::Context<'_>) {
+        let Some(saver) = &self.handlers.saver else { return };
+        let Requests { activation, held_responses, baseline, save_error, own_futures, .. } = &*self.requests;
         // The responses must wait for the deletion.
         if activation.self_stop.load() == SelfStop::Delete {
             return;
@@ -285,31 +272,26 @@ impl<A: Actor<Context = Context<A>>> Pump<A> {
 
         self.requests.collect_results(cx);
 
+        // An actor that ends for good has no timers that its successor must continue.
+        let is_ending = activation.key.stop_reason() == Some(StopReason::Idle)
+            || activation.self_stop.load() == SelfStop::Save
+            || (ctx.state().stopping() && activation.key.stop_reason().is_none());
+        let has_work = !is_ending && own_futures.had_work(ctx);
+
         let mut baseline = baseline.borrow_mut();
         let mut responses = held_responses.borrow_mut();
-        let result = saver.save(actor, activation, &self.handlers.state_types, &mut baseline, &mut responses);
+        let result = saver.save(
+            actor,
+            has_work,
+            activation,
+            &self.handlers.state_types,
+            &mut baseline,
+            &mut responses,
+        );
         if let Err(why) = result {
             activation.has_failed_to_save.store(true);
             save_error.set(Some(why.into()));
         }
-    }
-
-    /// Saves the actor for the last time, before the pump stops it.
-    fn save_before_stop(&self, actor: &mut A, cx: &mut task::Context<'_>) {
-        let activation = &self.requests.activation;
-        match &self.handlers.saving {
-            Saving::AtMove(save) if activation.is_moving() => match save(actor) {
-                Ok(mut state) => {
-                    state.last_request = Some(activation.last_active.load());
-                    *lock(&activation.state) = Some(Box::new(state));
-                }
-                Err(why) => activation.invalidate_state(Loss::Unencodable, why),
-            },
-            Saving::Always(_) => self.save(actor, cx),
-            Saving::AtMove(_) | Saving::Never => {}
-        }
-
-        self.requests.final_save.set(FinalSave::BeforeStop);
     }
 
     /// Saves the changes of the handlers now, if a stop could prevent the usual save at the end of this poll.
@@ -323,12 +305,12 @@ impl<A: Actor<Context = Context<A>>> Pump<A> {
         // A future that a handler has just spawned runs before the usual save, and may stop the actor.
         let has_new_future = self.requests.own_futures.detect_new(ctx);
         if has_new_future && !self.requests.held_responses.borrow().is_empty() {
-            self.save(actor, cx);
+            self.save(actor, ctx, cx);
         }
     }
 
     /// Saves an actor that has called `ctx.stop()`.
-    fn save_if_stopped(&self, actor: &A, ctx: &Context<A>, cx: &mut task::Context<'_>) {
+    fn save_if_stopped(&self, actor: &A, ctx: &mut Context<A>, cx: &mut task::Context<'_>) {
         if !ctx.state().stopping() || self.requests.activation.has_failed_to_save.load() {
             return;
         }
@@ -339,7 +321,7 @@ impl<A: Actor<Context = Context<A>>> Pump<A> {
             return;
         }
 
-        self.save(actor, cx);
+        self.save(actor, ctx, cx);
         // With an opaque response, this save may not be final, because `stopping` may let that response continue.
         if !self.requests.has_opaque_response.get() {
             self.requests.final_save.set(FinalSave::AfterSelfStop);

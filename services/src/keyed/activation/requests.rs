@@ -18,7 +18,7 @@ use tokio::time::timeout_at;
 use super::Activation;
 use super::context::SelfStop;
 use super::own_futures::OwnFutures;
-use super::saving::{Baseline, Saving, commit, send_responses};
+use super::saving::{Baseline, Saver, commit, send_responses};
 use crate::keyed::backups::store::Responses;
 use crate::keyed::backups::store::writes::Change;
 use crate::keyed::clock;
@@ -54,7 +54,6 @@ struct Finished {
 struct RunningHandlers {
     outcomes: FuturesUnordered<LocalBoxFuture<'static, Finished>>,
     tasks: LocalSet,
-    may_have_tasks: bool,
 }
 
 /// Whether an actor was saved when it began to stop.
@@ -98,10 +97,10 @@ pub(super) struct Requests {
 impl Requests {
     pub(super) fn new<A>(
         activation: Arc<Activation>,
-        saving: &Saving<A>,
+        saver: Option<&Saver<A>>,
         baseline: Option<Box<Baseline>>,
     ) -> Self {
-        let saves_periodically = matches!(saving, Saving::Always(saver) if saver.interval.is_some());
+        let saves_periodically = saver.is_some_and(|saver| saver.interval.is_some());
         Self {
             activation,
             running_handlers: RefCell::default(),
@@ -125,12 +124,6 @@ impl Requests {
         self.activation.host.keeps_state() && (!self.saves_periodically || self.activation.is_stopping())
     }
 
-    /// Returns whether a handler, or a task that a handler has spawned, may still be running.
-    pub(super) fn is_busy(&self) -> bool {
-        let running = self.running_handlers.borrow();
-        running.as_ref().is_some_and(|running| running.may_have_tasks || !running.outcomes.is_empty())
-    }
-
     /// Calls `run_response` with a set for the tasks that it spawns.
     ///
     /// An actor without a set of its own borrows `spare_tasks`, and keeps that set if anything is still running.
@@ -141,8 +134,7 @@ impl Requests {
         cx: &mut Context<'_>,
     ) -> Begun {
         let mut running_handlers = self.running_handlers.borrow_mut();
-        if let Some(running) = &mut *running_handlers {
-            running.may_have_tasks = true;
+        if let Some(running) = &*running_handlers {
             return run_response(&running.tasks);
         }
 
@@ -153,7 +145,7 @@ impl Requests {
         if has_finished {
             spare_tasks.set(Some(tasks));
         } else {
-            let running = RunningHandlers { outcomes: FuturesUnordered::new(), tasks, may_have_tasks: true };
+            let running = RunningHandlers { outcomes: FuturesUnordered::new(), tasks };
             *running_handlers = Some(Box::new(running));
             cx.waker().wake_by_ref();
         }
@@ -223,15 +215,10 @@ impl Requests {
         self.collect_results(cx);
         if let Some(running) = &mut *self.running_handlers.borrow_mut() {
             self.activation.is_polling_tasks.store(true);
-            running.may_have_tasks = running.tasks.poll_unpin(cx).is_pending();
+            let _ = running.tasks.poll_unpin(cx);
             self.activation.is_polling_tasks.store(false);
         }
-        let has_panicked = self.collect_results(cx);
-
-        if !self.is_busy() {
-            self.activation.resume_unloading();
-        }
-        has_panicked
+        self.collect_results(cx)
     }
 
     /// Responds to the requests whose handlers have ended. Returns whether any of them has ended without a result.
@@ -278,8 +265,8 @@ impl Requests {
         }
 
         // Until the next periodic save, dropping the actor would lose what this response reveals.
-        if self.saves_periodically && !self.activation.has_state() {
-            self.activation.set_has_state(true);
+        if self.saves_periodically {
+            self.activation.set_has_unsaved_changes(true);
         }
         caller.send(outcome);
     }
@@ -303,9 +290,10 @@ impl Requests {
     /// Records the orderly end of an actor with a kept state: either it has nothing left to lose, or the host must
     /// warn of an unsaved stop. Only [`commit_stop_and_respond`](Self::commit_stop_and_respond) changes the store.
     pub(super) fn record_stop(&self) {
-        match self.final_change() {
-            Some(_) => self.activation.set_has_state(false),
-            None => self.activation.host.notices.add(Notice::UnsavedStop, UNSAVED_STOP),
+        if self.final_change().is_some() {
+            self.activation.set_has_unsaved_changes(false);
+        } else {
+            self.activation.host.notices.add(Notice::UnsavedStop, UNSAVED_STOP);
         }
 
         if self.final_save.get() == FinalSave::AfterSelfStop
@@ -339,7 +327,7 @@ impl Requests {
         }
 
         // Without `keep_for`, a plain `ctx.stop()` deletes the state, unless the actor is still starting.
-        let stop_deletes_state = self_stop == SelfStop::Plain && activation.host.limits.keep_for.is_none();
+        let stop_deletes_state = self_stop == SelfStop::Plain && !activation.host.limits.has_keep_for;
         match self.final_save.get() {
             FinalSave::BeforeStop if self.has_state_expired() => Some(Change::Expired),
             FinalSave::BeforeStop | FinalSave::AfterSelfStop | FinalSave::ActorGone => Some(Change::None),

@@ -1,4 +1,4 @@
-//! The queue of keys that have moved to this host, and whose actors `resume_after_move` starts without a request.
+//! The queue of keys that have moved to this host, and whose actors are started without a request.
 //!
 //! The host starts these actors in batches, which limits the rate.
 

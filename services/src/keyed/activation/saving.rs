@@ -7,6 +7,7 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
+use actix_memberlist::internal::UnknownFields;
 use bytes::Bytes;
 
 use super::Activation;
@@ -16,7 +17,7 @@ use crate::keyed::backups::store::{Responses, SharedStore};
 use crate::keyed::handoff::busy_keys::late_state::LateState;
 use crate::keyed::reporting::notices::Notice;
 use crate::keyed::routing::messages::Outcome;
-use crate::keyed::saved_state::{Format, HandedState};
+use crate::keyed::saved_state::{Format, SavedState};
 use crate::keyed::state_types::StateTypes;
 
 /// One in this many saves is encoded twice. That detects a text that changes although the actor does not.
@@ -28,26 +29,14 @@ const FIRST_CHECKS: u32 = 16;
 /// Encodes an actor's state, and passes the bytes to a callback.
 pub(crate) type Encode<A> = Box<dyn Fn(&A, &mut dyn FnMut(&[u8])) -> Result<(), String>>;
 
-/// A callback that extracts an actor's state, so that it can be handed to the key's next actor.
-pub(crate) type Save<A> = Box<dyn Fn(&mut A) -> Result<HandedState, String>>;
-
-/// When an actor's state is saved.
-pub(crate) enum Saving<A> {
-    Never,
-    /// With `hand_over`.
-    AtMove(Save<A>),
-    /// With `keep_state`.
-    Always(Saver<A>),
-}
-
-/// The text of an actor just after its start or restore. A save with the same text does not count as a change.
-///
-/// A baseline is kept only while it differs from the stored text, and until the actor changes.
+/// What a save must know about the state from which the actor has started. It is kept only while it matters.
 pub(super) struct Baseline {
-    text: Box<[u8]>,
+    /// The actor's text just after its start or restore, while that differs from the stored text, and until the actor
+    /// changes. A save with the same text does not count as a change.
+    text: Option<Box<[u8]>>,
     is_untouched: bool,
-    /// The stored fields that the first change erases.
-    dropped_fields: Vec<String>,
+    /// The stored fields that this release does not know, which each save writes back.
+    unknown_fields: Option<UnknownFields>,
 }
 
 /// Saves the actors of one thread.
@@ -69,19 +58,19 @@ impl<A> Saver<A> {
     pub(super) fn baseline(
         &self,
         actor: &A,
-        stored: Option<&HandedState>,
+        stored: Option<&SavedState>,
         types: &StateTypes,
     ) -> Option<Box<Baseline>> {
         let mut baseline = None;
         // If the actor still cannot be encoded when it is saved, that save reports the error.
         let _ = (self.encode)(actor, &mut |text| {
-            let dropped_fields = match stored {
+            let unknown_fields = match stored {
                 Some(stored) if stored.bytes == text => return,
-                Some(stored) => types.dropped_fields(&stored.bytes, text),
-                None => Vec::new(),
+                Some(stored) => types.unknown_fields(&stored.bytes),
+                None => None,
             };
             let is_untouched = stored.is_none();
-            baseline = Some(Box::new(Baseline { text: text.into(), is_untouched, dropped_fields }));
+            baseline = Some(Box::new(Baseline { text: Some(text.into()), is_untouched, unknown_fields }));
         });
         baseline
     }
@@ -91,6 +80,7 @@ impl<A> Saver<A> {
     pub(super) fn save(
         &self,
         actor: &A,
+        has_work: bool,
         activation: &Activation,
         types: &StateTypes,
         baseline: &mut Option<Box<Baseline>>,
@@ -101,37 +91,27 @@ impl<A> Saver<A> {
         let is_check_due = earlier_saves < FIRST_CHECKS || earlier_saves.is_multiple_of(CHECK_INTERVAL);
 
         // The text exists only during the callback, so the callback commits it.
-        let mut is_initial = false;
         let mut committed = Ok(());
         let encoded = (self.encode)(actor, &mut |text| {
-            is_initial = baseline.as_ref().is_some_and(|baseline| *baseline.text == *text);
-            let last_request = activation.has_begun_request.load().then(|| activation.last_active.load());
-            let state = State { format: &self.format, bytes: text, is_initial, last_request };
-
             if is_check_due {
                 self.report_unstable_text(actor, text, activation);
             }
-            // Whether a text can be read depends on its values, and only this caller can be told.
-            let store = activation.host.store.as_ref();
-            if !store
-                .is_some_and(|store| store.lock().has_saved(activation.slot, activation.key.text(), &state))
-            {
-                committed = types.read_back(text);
-            }
-            if committed.is_ok() {
-                committed = commit(activation, Change::Ran(state), responses).map_err(|why| why.to_string());
-            }
+
+            let last_request = activation.has_begun_request.load().then(|| activation.last_active.load());
+            let state =
+                State { format: &self.format, bytes: text, is_initial: false, last_request, has_work };
+            committed = match baseline {
+                None => check_and_commit(state, activation, types, responses),
+                Some(baseline) => baseline.commit(state, activation, types, responses),
+            };
         });
 
         let saved = encoded.and(committed);
         send_responses(&saved, responses);
         saved?;
 
-        // The actor has no unsaved changes that it could lose.
-        if activation.has_state() {
-            activation.set_has_state(false);
-        }
-        drop_obsolete_baseline(baseline, is_initial, activation);
+        activation.set_has_unsaved_changes(false);
+        baseline.take_if(|baseline| baseline.text.is_none() && baseline.unknown_fields.is_none());
         Ok(())
     }
 
@@ -146,25 +126,48 @@ impl<A> Saver<A> {
     }
 }
 
-/// Drops the baseline after a save, if the store now has the actor's text. `is_initial` is whether that text
-/// equals the baseline. Lets the host warn if that save has erased stored fields.
-#[inline]
-fn drop_obsolete_baseline(baseline: &mut Option<Box<Baseline>>, is_initial: bool, activation: &Activation) {
-    let Some(current) = baseline else { return };
-    // An unchanged text reaches the store only if the state is untouched, and its slot has not been released.
-    let is_stored = !is_initial || (current.is_untouched && !activation.is_straggler());
-    if !is_stored {
-        return;
-    }
+impl Baseline {
+    /// Commits a state with the stored fields that it lacks. Drops the initial text once the store has the actor's text.
+    fn commit(
+        &mut self,
+        state: State<'_>,
+        activation: &Activation,
+        types: &StateTypes,
+        responses: &mut Responses,
+    ) -> Result<(), String> {
+        let is_initial = self.text.as_deref() == Some(state.bytes);
+        // An unchanged text reaches the store only if the state is untouched, and its slot has not been released.
+        if !is_initial || (self.is_untouched && !activation.is_straggler()) {
+            self.text = None;
+        }
 
-    if !current.dropped_fields.is_empty() {
-        activation.host.notices.add(Notice::ErasedFields, &current.dropped_fields.join(", "));
+        let Some(unknown_fields) = self.unknown_fields.as_mut().filter(|_| !is_initial) else {
+            return check_and_commit(State { is_initial, ..state }, activation, types, responses);
+        };
+        let report = |why: &String| activation.host.notices.add(Notice::ErasedFields, why);
+        let bytes = &unknown_fields.add_to(state.bytes).inspect_err(report)?;
+        check_and_commit(State { bytes, ..state }, activation, types, responses)
     }
-    *baseline = None;
 }
 
-fn to_handed_state(state: State<'_>) -> HandedState {
-    HandedState {
+/// Commits a state, unless it is new to the store and cannot be read.
+#[inline]
+fn check_and_commit(
+    state: State<'_>,
+    activation: &Activation,
+    types: &StateTypes,
+    responses: &mut Responses,
+) -> Result<(), String> {
+    // Whether a text can be read depends on its values, and only this caller can be told.
+    let store = activation.host.store.as_ref();
+    if !store.is_some_and(|store| store.lock().has_saved(activation.slot, activation.key.text(), &state)) {
+        types.read_back(state.bytes)?;
+    }
+    commit(activation, Change::Ran(state), responses).map_err(|why| why.to_string())
+}
+
+fn to_saved_state(state: State<'_>) -> SavedState {
+    SavedState {
         kind: state.format.kind.clone(),
         bytes: Bytes::copy_from_slice(state.bytes),
         description: state.format.description.clone(),
@@ -209,9 +212,9 @@ fn commit_after_release(
     let new_state = match change {
         // The actor has not changed, so only the time of its last request is new.
         Change::Ran(State { is_initial: true, last_request, .. }) => {
-            changes.original.clone().map(|original| HandedState { last_request, ..original })
+            changes.original.clone().map(|original| SavedState { last_request, ..original })
         }
-        Change::Ran(state) => Some(to_handed_state(state)),
+        Change::Ran(state) => Some(to_saved_state(state)),
         Change::Deleted | Change::Expired => None,
         Change::None => {
             changes.hold(responses);

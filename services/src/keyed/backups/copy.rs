@@ -7,7 +7,7 @@ use std::time::Instant;
 use bytes::Bytes;
 
 use super::history::{History, Version};
-use crate::keyed::saved_state::{Format, HandedState};
+use crate::keyed::saved_state::{Format, SavedState};
 
 /// An upper bound on the bytes that an entry takes in a message, besides its key and its state.
 const ENTRY_OVERHEAD: usize = 64;
@@ -27,13 +27,15 @@ pub(super) struct Entry {
     pub(super) last_change: Option<Instant>,
     /// Whether the state was written while its owner could not reach most of the other hosts.
     pub(super) is_from_minority: bool,
+    /// Whether the actor had timers, futures or an address of its own when it was last saved.
+    pub(super) has_work: bool,
     pub(super) activity: Activity,
 }
 
 /// Whether a state has an actor on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Activity {
-    /// The state has no actor. With `resume_after_move`, the slot's owner starts one without a request.
+    /// The state has no actor. The slot's owner may start one without a request.
     Dormant,
     /// The actor has stopped itself or was idle, so only a request or a move starts the next one.
     Resting,
@@ -96,8 +98,8 @@ impl Entry {
         key.len() + bytes.len() + ENTRY_OVERHEAD
     }
 
-    pub(super) fn to_state(&self) -> HandedState {
-        HandedState {
+    pub(super) fn to_state(&self) -> SavedState {
+        SavedState {
             kind: self.format.kind.clone(),
             bytes: Bytes::copy_from_slice(&self.bytes),
             description: self.format.description.clone(),

@@ -52,7 +52,7 @@ fn change_time(entry: &Entry) -> Option<Instant> {
 impl SlotCopy {
     /// Adds the changes of a copy that has diverged from this copy. Keys without a request since `expired_before`
     /// have expired. Returns the number of states whose changes are lost, because both copies have changed the key.
-    pub(super) fn merge(&mut self, other: Self, expired_before: Instant) -> usize {
+    pub(super) fn merge(&mut self, other: Self, expired_before: Option<Instant>) -> usize {
         if self.history.is_empty() {
             *self = other;
             return 0;
@@ -94,7 +94,7 @@ impl SlotCopy {
         own_entry: Option<&Entry>,
         other: &Self,
         other_entry: Option<&Entry>,
-        expired_before: Instant,
+        expired_before: Option<Instant>,
     ) -> KeyOutcome {
         let own_significance = Significance::of(own_entry);
         let other_significance = Significance::of(other_entry);
@@ -145,7 +145,7 @@ impl SlotCopy {
         entry: &Entry,
         source: &Self,
         untouched: Option<&Entry>,
-        expired_before: Instant,
+        expired_before: Option<Instant>,
     ) -> bool {
         let still_has_state = untouched.is_some_and(|untouched| untouched.created == entry.created);
         let ever_had_state = self.history.includes_from(&source.history, entry.created);
@@ -156,11 +156,11 @@ impl SlotCopy {
         // A copy does not record which of its keys it has deleted. A state whose last change is older than its lifetime
         // may have expired here for lack of requests, so a later request on the other side keeps it.
         let last_use = match change_time(entry) {
-            Some(changed_at) if changed_at > expired_before => changed_at,
+            Some(changed_at) if Some(changed_at) > expired_before => changed_at,
             _ => entry.last_request,
         };
         let is_deleted = self.last_deletion.is_some_and(|deleted_at| last_use <= deleted_at + TIME_TOLERANCE);
-        let is_expired = entry.last_request <= expired_before;
+        let is_expired = Some(entry.last_request) <= expired_before;
         // A change from the minority side never overrules a removal.
         is_deleted || is_expired || entry.is_from_minority
     }
@@ -198,6 +198,7 @@ mod tests {
             last_request: time,
             is_from_minority,
             last_change: Some(time),
+            has_work: false,
             activity: Activity::Dormant,
         };
         copy.set(&key.into(), Some(entry));
@@ -228,7 +229,7 @@ mod tests {
             (majority, minority)
         };
         for (mut own, other) in [sides(), (sides().1, sides().0)] {
-            assert_eq!(own.merge(other, now - Duration::from_secs(1)), 2);
+            assert_eq!(own.merge(other, Some(now - Duration::from_secs(1))), 2);
             assert_eq!(contents(&own), "both=1 minority=2 new=2 same=0");
             assert_eq!(own.usage(), SlotCopy::new(History::default(), own.entries().clone()).usage());
         }
@@ -247,7 +248,10 @@ mod tests {
         unplugged.set(&"read".into(), None);
         unplugged.set(&"unused".into(), None);
         serving.get_mut("read").unwrap().last_request = start + minute * 2;
-        assert_eq!((unplugged.merge(serving, start + minute), contents(&unplugged)), (0, "read=0".into()));
+        assert_eq!(
+            (unplugged.merge(serving, Some(start + minute)), contents(&unplugged)),
+            (0, "read=0".into())
+        );
     }
 
     #[test]
@@ -259,6 +263,6 @@ mod tests {
             write(&mut old, key, "0", now, false);
         }
         write(&mut empty, "b", "1", now + Duration::from_secs(1), false);
-        assert_eq!((empty.merge(old, now), contents(&empty)), (1, "a=0 b=1".into()));
+        assert_eq!((empty.merge(old, Some(now)), contents(&empty)), (1, "a=0 b=1".into()));
     }
 }

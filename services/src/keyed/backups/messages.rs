@@ -10,6 +10,7 @@ use actix::Message;
 use actix_memberlist::PeerMessage;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
 use super::copy::{Activity, Entry, SlotCopy};
 use super::history::{Epoch, History, Version};
@@ -130,9 +131,11 @@ pub(super) struct PackedEntry {
     written: Version,
     idle_millis: u64,
     is_from_minority: bool,
-    /// Travels in a separate list of [`DatedBackup`] or [`DatedClaimed`].
+    /// This field and the next travel in [`Details`].
     #[serde(skip)]
     last_change: LastChange,
+    #[serde(skip)]
+    has_work: bool,
 }
 
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
@@ -144,6 +147,37 @@ enum LastChange {
     MillisAgo(u64),
 }
 
+/// The entries of a message. Most backups have few, which then need no allocation.
+type Entries<'m> = SmallVec<&'m mut PackedEntry, 16>;
+
+/// The [`LastChange`] of each entry in a message, in order. Each further item has the index of an entry with
+/// `has_work`, in place of a time. Version 0.1.7 ignores those items.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(transparent)]
+struct Details(Vec<LastChange>);
+
+impl Details {
+    fn of(entries: &[&mut PackedEntry]) -> Self {
+        let times = entries.iter().map(|entry| entry.last_change);
+        let with_work = (0..).zip(entries).filter(|(_, entry)| entry.has_work);
+        Self(times.chain(with_work.map(|(index, _)| LastChange::MillisAgo(index))).collect())
+    }
+
+    fn apply(self, entries: &mut [&mut PackedEntry]) {
+        let mut items = self.0.into_iter();
+        for entry in entries.iter_mut() {
+            entry.last_change = items.next().unwrap_or_default();
+        }
+        for item in items {
+            if let LastChange::MillisAgo(index) = item
+                && let Some(entry) = entries.get_mut(index as usize)
+            {
+                entry.has_work = true;
+            }
+        }
+    }
+}
+
 /// The message that carries a [`Backup`], with the time of each state's last change.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Vec<Verdict>")]
@@ -151,8 +185,7 @@ enum LastChange {
 pub(crate) struct DatedBackup {
     backup: Backup,
     is_deposit: bool,
-    /// One item for each entry in `backup`, in order.
-    changes: Vec<LastChange>,
+    changes: Details,
 }
 
 /// The message that carries a [`Claim`]. Its response has the time of each state's last change.
@@ -164,34 +197,28 @@ pub(crate) struct DatedClaim(pub(super) Claim);
 #[derive(Serialize, Deserialize)]
 pub(crate) struct DatedClaimed {
     claimed: Claimed,
-    /// One item for each entry in `claimed`, in order.
-    changes: Vec<LastChange>,
+    changes: Details,
 }
 
 impl Backup {
-    fn for_each_entry(&mut self, mut visit: impl FnMut(&mut PackedEntry)) {
+    fn entries_mut(&mut self) -> Entries<'_> {
+        let mut entries = Entries::new();
         for (_, update) in &mut self.updates {
             match update {
-                Update::Replace(copy) => {
-                    for (_, entry) in &mut copy.entries {
-                        visit(entry);
-                    }
-                }
+                Update::Replace(copy) => entries.extend(copy.entries.iter_mut().map(|(_, entry)| entry)),
                 Update::Apply { changes, .. } => {
-                    for entry in changes.iter_mut().filter_map(|(_, entry)| entry.as_mut()) {
-                        visit(entry);
-                    }
+                    entries.extend(changes.iter_mut().filter_map(|(_, entry)| entry.as_mut()));
                 }
                 Update::Retire(_) => {}
             }
         }
+        entries
     }
 }
 
 impl From<Backup> for DatedBackup {
     fn from(mut backup: Backup) -> Self {
-        let mut changes = Vec::with_capacity(backup.updates.len());
-        backup.for_each_entry(|entry| changes.push(entry.last_change));
+        let changes = Details::of(&backup.entries_mut());
         Self { is_deposit: backup.is_deposit, backup, changes }
     }
 }
@@ -199,8 +226,7 @@ impl From<Backup> for DatedBackup {
 impl From<DatedBackup> for Backup {
     fn from(DatedBackup { mut backup, is_deposit, changes }: DatedBackup) -> Self {
         backup.is_deposit = is_deposit;
-        let mut changes = changes.into_iter();
-        backup.for_each_entry(|entry| entry.last_change = changes.next().unwrap_or_default());
+        changes.apply(&mut backup.entries_mut());
         backup
     }
 }
@@ -211,24 +237,22 @@ impl Claimed {
         copies.flat_map(|copy| copy.entries).map(move |(_, entry)| self.formats.unpack(entry, now))
     }
 
-    fn entries_mut(&mut self) -> impl Iterator<Item = &mut PackedEntry> {
+    fn entries_mut(&mut self) -> Entries<'_> {
         let copies = self.slots.iter_mut().filter_map(|(_, _, copy)| copy.as_mut());
-        copies.flat_map(|copy| &mut copy.entries).map(|(_, entry)| entry)
+        copies.flat_map(|copy| &mut copy.entries).map(|(_, entry)| entry).collect()
     }
 }
 
 impl From<Claimed> for DatedClaimed {
     fn from(mut claimed: Claimed) -> Self {
-        let changes = claimed.entries_mut().map(|entry| entry.last_change).collect();
+        let changes = Details::of(&claimed.entries_mut());
         Self { claimed, changes }
     }
 }
 
 impl From<DatedClaimed> for Claimed {
     fn from(DatedClaimed { mut claimed, changes }: DatedClaimed) -> Self {
-        for (entry, last_change) in claimed.entries_mut().zip(changes) {
-            entry.last_change = last_change;
-        }
+        changes.apply(&mut claimed.entries_mut());
         claimed
     }
 }
@@ -263,6 +287,7 @@ impl Formats {
             idle_millis: millis_since(entry.last_request),
             last_change,
             is_from_minority: entry.is_from_minority,
+            has_work: entry.has_work,
         }
     }
 
@@ -284,6 +309,7 @@ impl Formats {
             last_request,
             last_change,
             is_from_minority: entry.is_from_minority,
+            has_work: entry.has_work,
             activity: Activity::Dormant,
         }
     }

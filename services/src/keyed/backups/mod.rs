@@ -31,8 +31,7 @@
 //! - A store that has responded to a claim refuses older epochs, so a former owner can acknowledge nothing more.
 //! - A store gives up a copy only for one whose history covers it.
 //!
-//! A store also outlives the loss of a lease. A handoff between two hosts with stores carries no states. A
-//! host without a store, which uses `hand_over`, gets them in an ordinary handoff, and holds no backups.
+//! A store also outlives the loss of a lease.
 
 use std::rc::Rc;
 use std::sync::Arc;

@@ -44,8 +44,6 @@ pub(crate) enum Progress {
     Done {
         /// The number of states that lost a conflict.
         conflicts: usize,
-        /// Whether any copy was found.
-        has_copy: bool,
         /// Whether the slot's latest copies are gone.
         is_lost: bool,
     },
@@ -120,7 +118,6 @@ impl Recovery {
         }
 
         let keeps_local_copy = survey.needed.iter().any(|copy| copy.store.is_none());
-        let has_copy = !survey.needed.is_empty();
         let is_lost = survey.missing.is_some() && !is_handed_off;
 
         let mut copies = Vec::new();
@@ -131,7 +128,7 @@ impl Recovery {
         }
 
         let conflicts = store.take_over(self.slot, self.epoch, keeps_local_copy, copies, is_lost, now);
-        Progress::Done { conflicts, has_copy, is_lost }
+        Progress::Done { conflicts, is_lost }
     }
 
     /// Forgets the stores that are gone, and starts again with a higher epoch if another owner has claimed the slot.

@@ -14,7 +14,7 @@ use super::messages::Claim;
 use crate::keyed::clock;
 use crate::keyed::reporting::notices::{Notice, Notices};
 use crate::keyed::reporting::reporter::Reporter;
-use crate::keyed::saved_state::HandedState;
+use crate::keyed::saved_state::SavedState;
 use crate::keyed::state_types::StateTypes;
 use crate::placement::hashing::{HostId, SLOTS, Slot};
 use crate::placement::offers::Hosts;
@@ -172,7 +172,7 @@ async fn take_sample(clients: Vec<StoreClient>, types: Rc<StateTypes>) -> Sample
     sample
 }
 
-async fn fetch_states(client: &StoreClient) -> Result<Vec<HandedState>, AskError> {
+async fn fetch_states(client: &StoreClient) -> Result<Vec<SavedState>, AskError> {
     let mut states = Vec::new();
     let mut bytes = 0;
     let mut slots = 0..FIRST_SLOTS;

@@ -18,7 +18,6 @@ use self::lifetimes::Lifetimes;
 use self::summary::Summary;
 use super::copy::{Entry, SlotCopy, Usage};
 use super::history::{Epoch, History, Version};
-use crate::keyed::clock::before;
 use crate::keyed::routing::messages::Outcome;
 use crate::keyed::routing::queue::Caller;
 use crate::keyed::saved_state::Format;
@@ -177,8 +176,6 @@ enum Protection {
     Wanted,
     /// No other store can hold a backup, so responses do not wait.
     Alone,
-    /// The states were handed to a host without a store, and the copy is empty.
-    Exported,
     Backup {
         store: HostId,
         /// The sequence number of the last change that was sent.
@@ -318,7 +315,7 @@ impl Store {
         let only_continues = keeps_local_copy && copies.is_empty();
         let inherited = only_continues.then(|| self.stored(slot).confirmed());
 
-        let expired_before = before(now, self.budget.lifetime);
+        let expired_before = now.checked_sub(self.budget.lifetime);
         let mut conflicts = 0;
         self.edit(slot, |local| {
             if !keeps_local_copy {

@@ -8,12 +8,14 @@ use std::time::{Duration, Instant};
 use actix_memberlist::{AskError, Cause, Cluster, NotSent};
 
 use super::client::StoreClient;
+use super::history::writer_id;
 use super::messages::{Claim, Claimed};
 use super::recovery::{KnownStores, Progress, Recovery};
 use super::store::{SharedStore, Store};
 use crate::keyed::clock::{self, TICK_INTERVAL};
 use crate::keyed::reporting::reporter::Reporter;
 use crate::placement::hashing::{HostId, Slot};
+use crate::placement::offers::Hosts;
 use crate::placement::stores::ListedStore;
 
 #[derive(Default)]
@@ -21,8 +23,6 @@ pub(crate) struct Takeovers {
     recoveries: BTreeMap<Slot, Recovery>,
     /// The stores that must not get a claim now.
     pending_claims: BTreeMap<HostId, PendingClaim>,
-    /// The slots that a host without a store has requested, and whose states this host must recover first.
-    pub(crate) exports: BTreeSet<Slot>,
     /// The slots that have a local copy but belong to a host without a store, each with the time since when.
     orphaned_since: BTreeMap<Slot, Instant>,
 }
@@ -37,7 +37,7 @@ pub(crate) type ClaimResponse = (HostId, Result<Claimed, AskError>);
 
 impl Takeovers {
     pub(crate) fn are_in_progress(&self) -> bool {
-        !self.recoveries.is_empty() || !self.pending_claims.is_empty() || !self.exports.is_empty()
+        !self.recoveries.is_empty() || !self.pending_claims.is_empty()
     }
 
     /// Ends the recoveries of all slots that are not `wanted`, and allows the retries that are due.
@@ -127,12 +127,13 @@ impl Takeovers {
         }
     }
 
-    /// Drops the copies whose slots a host without a store has served for `limit`, because they are outdated. That
-    /// happens if the slot's previous owner has crashed. Returns the number of their states.
+    /// Drops the copies whose slots a host without a store has served for `limit`, because they are outdated. Returns
+    /// the number of their states, without the backups of owners that count the same states.
     pub(crate) fn discard_orphans(
         &mut self,
         shared_store: &SharedStore,
         orphans: &[Slot],
+        hosts: &Hosts,
         limit: Duration,
         now: Instant,
     ) -> usize {
@@ -146,8 +147,16 @@ impl Takeovers {
             let since = previous.get(&slot).copied().unwrap_or(now);
             if now < since + limit {
                 self.orphaned_since.insert(slot, since);
-            } else {
-                discarded_states += shared_store.lock().discard(slot);
+                continue;
+            }
+
+            let mut store = shared_store.lock();
+            let writer = store.describe(slot).history.last().epoch.writer;
+            let is_counted_by_owner =
+                !store.owns(slot) && hosts.stores.iter().any(|store| writer_id(&store.id) == writer);
+            let states = store.discard(slot);
+            if !is_counted_by_owner {
+                discarded_states += states;
             }
         }
         discarded_states

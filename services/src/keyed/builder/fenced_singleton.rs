@@ -61,7 +61,12 @@ impl FencedCandidate {
             name: name.into(),
             hosting: Hosting::Singleton,
             fencing: Some(fenced.fencing.clone()),
-            limits: Limits { idle: MAX_DURATION, keep_for: None, stop_within: Some(STOP_TIMEOUT) },
+            limits: Limits {
+                idle: MAX_DURATION,
+                lifetime: MAX_DURATION,
+                has_keep_for: false,
+                stop_within: Some(STOP_TIMEOUT),
+            },
             request_types: Vec::new(),
             state_types: Rc::default(),
             resumes_after_move: false,

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use actix::{Actor, Context, Handler};
 use actix_memberlist::PeerMessage;
-use actix_memberlist::internal::is_clock_paused;
+use actix_memberlist::internal::{CheckMode, add_check, is_clock_paused};
 
 use super::activation::actor::{Restore, Start};
 use super::activation::pump::{Begin, begin};
 use super::activation::runner::{NewBody, Runner};
-use super::activation::saving::{Encode, Save};
+use super::activation::saving::Encode;
 use super::activation::shared::Limits;
 use super::activation::workers::Workers;
 use super::address::Keyed;
@@ -87,10 +87,9 @@ impl Services {
     ///
     /// # Partitions
     ///
-    /// When the sides of a partition reconnect, a state that only one side has is kept. If both sides have
-    /// the key, the side with more hosts wins, and a paused host loses. [`KeyedBuilder::keep_state`] refines
-    /// these rules. If both sides have used a slot (a shard of keys), all its actors are restarted, so that
-    /// they load their data from storage again.
+    /// When the sides of a partition reconnect, the actors of each slot (a shard of keys) that both sides have used
+    /// are restarted, so that they load their data from storage again. [Kept states](KeyedBuilder#partitions) are
+    /// merged key by key.
     ///
     /// Best-effort placement provides no fencing token, but a database can generate one. Increment the key's
     /// token when the actor starts, with `SET token = accounts.token + 1 RETURNING token, balance`, and check
@@ -194,6 +193,77 @@ impl Services {
 
 /// A builder for hosting keyed actors, returned by [`Services::keyed`] and
 /// [`Fenced::keyed`](crate::Fenced::keyed).
+///
+/// The sections below describe the guarantees of [`keep_state`](Self::keep_state).
+///
+/// # Changes to two keys
+///
+/// Two keys are not saved together. If a handler debits its account and asks another key for the credit, a
+/// crash can undo only the debit. Record the debit as a pending transfer in one request, and send the credit
+/// after its response. Give each transfer an ID, so that you can retry the credit and the receiver can ignore
+/// duplicates.
+///
+/// # One faulty replica
+///
+/// The following holds while at most one replica is killed, paused, cut off or blocked. For a replica
+/// that is cut off or paused, it needs three replicas. A replica that is too slow for the failure
+/// detector counts as cut off.
+///
+/// - No response shows a change that is later lost, except as described under "Partitions".
+/// - A request that was in flight at the faulty replica can fail, also with an unknown outcome. Other
+///   requests for its keys wait until the keys have moved, or until their timeout. Requests to the other
+///   replicas succeed.
+/// - A read overwrites no change, and a deleted state stays deleted, except as described under "Partitions".
+/// - After a failed start, the next actor continues from the last saved state.
+/// - Backups are restored without requests, as soon as a slot has an owner again. A leaving replica waits
+///   until its states have two copies without it, or until its time is up. It gives each last copy to a
+///   staying host, and counts the states for which that has failed.
+///
+/// # Partitions
+///
+/// An owner that is cut off from its peers must not acknowledge changes, because the peers take over its
+/// keys. A host therefore continues without a backup only if its peers have left, do not use
+/// `keep_state`, or were removed in one of these ways:
+///
+/// - **With fenced placement,** the lease store no longer lists the peers.
+/// - **With best-effort placement,** the peers were declared dead one after the other. A host that is
+///   left alone by the loss of several peers at the same time refuses requests for a minute, and then
+///   continues too.
+///
+/// **Two replicas have no majority.** If one of them is paused or unreachable, requests to the other wait
+/// until the first is declared dead. The survivor then continues alone. If the survivor crashes before
+/// its peer has returned, the peer continues from its own, older copies.
+///
+/// **With best-effort placement, both sides of a partition can acknowledge changes.** This happens with
+/// two replicas, if each side has at least two hosts, or after that minute. Replicas that are starting, drained
+/// or stopping do not count as hosts here. Replicas that are paused together act like one side.
+///
+/// When the partition heals, the copies are merged key by key:
+///
+/// - A change that only one side has made is kept. An untouched state loses against any change. A side
+///   without a copy of a slot starts its keys afresh, so a change there conflicts with the old state. The
+///   same holds for a state that has expired on that side. A change of the minority is lost, and counted, if
+///   the state has expired on the other side.
+/// - A key that one side has deleted stays deleted, unless the other side has changed it later and was
+///   not the minority. For a state that has not changed within its lifetime, a later read counts too. An
+///   overruled deletion is not counted. If the state was still untouched when the partition began, any
+///   change on the other side overrules the deletion.
+/// - If both sides have changed a key, the side with the majority wins. A replica that has started alone
+///   loses too. Otherwise the later change wins. The other state is counted as lost, with the reason
+///   `conflict`.
+/// - In both rules, a change after the key's last request, such as that of a timer, has the time of that
+///   request.
+///
+/// Requests that are in flight during the merge can fail with an unknown outcome.
+///
+/// A replica that has lost contact with its peers runs no actor until it has confirmed its keys, or continues
+/// alone. If the machines of three of four replicas fail together, the survivor's keys and singletons pause for
+/// about 35 s.
+///
+/// After a process pause, a replica fires no timer that the key's next owner has cancelled, unless
+/// `stopping` delays the stop, or an actor with `back_up_every` has run since its last save. A replica that is
+/// declared dead because it is too slow can answer reads from outdated states until it learns that it was declared
+/// dead.
 #[must_use = "no actors are hosted until you call `start`"]
 pub struct KeyedBuilder<A: Actor<Context = Context<A>>> {
     registry: Arc<Registry>,
@@ -207,22 +277,16 @@ pub struct KeyedBuilder<A: Actor<Context = Context<A>>> {
     /// The handler for each of the `request_types`, in the same order.
     handlers: Vec<Begin<A>>,
     /// The callbacks that save and restore an actor's state, if the actors have one.
-    state_hooks: Option<(SaveHook<A>, Restore<A>)>,
+    state_hooks: Option<(Encode<A>, Restore<A>)>,
     state_types: StateTypes,
     state_kind: &'static str,
     backup_interval: Option<Duration>,
     resumes_after_move: bool,
     max_keys: usize,
     max_state_bytes: usize,
-    has_readiness_check: bool,
+    check_mode: CheckMode,
     /// Describes the options that have no effect, for the warnings at the start.
     ignored: Vec<&'static str>,
-}
-
-/// The callback that reads an actor's state.
-enum SaveHook<A> {
-    HandOver(Save<A>),
-    Keep(Encode<A>),
 }
 
 impl<A: Actor<Context = Context<A>>> fmt::Debug for KeyedBuilder<A> {
@@ -255,7 +319,7 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
             max_state_bytes: DEFAULT_MAX_STATE_BYTES,
             state_types: StateTypes::default(),
             resumes_after_move: false,
-            has_readiness_check: false,
+            check_mode: CheckMode::Default,
             ignored: Vec::new(),
         }
     }
@@ -276,10 +340,11 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// Sets the idle timeout, after which an actor without requests is stopped. The next request starts a new
     /// actor.
     ///
-    /// The default is ten minutes. Without [`keep_for`](Self::keep_for), the timeout also ends the actor's state.
+    /// The default is ten minutes, and a [kept state](Self::keep_state) outlives its actor. If you set a timeout
+    /// without [`keep_for`](Self::keep_for), it also ends the state, and stops an actor that has pending timers.
     ///
-    /// Without `keep_for`, an idle actor is stopped even if it has pending timers. A move does not count as
-    /// activity.
+    /// A move does not count as activity. A running actor takes about 3 kB besides its fields, so a host with very many
+    /// keys needs a short timeout.
     #[doc(alias = "idle timeout", alias = "passivation")]
     pub fn idle(mut self, idle: Duration) -> Self {
         self.idle = Some(idle.clamp(Duration::from_millis(1), MAX_DURATION));
@@ -289,8 +354,7 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// Sets how long an actor may take to stop. In this time, the actor must finish the requests that it has
     /// begun and run `stopping`.
     ///
-    /// After this timeout the actor is dropped together with the futures of its handlers. With
-    /// [`hand_over`](Self::hand_over), its state is then lost.
+    /// After this timeout the actor is dropped together with the futures of its handlers.
     ///
     /// By default an actor has three seconds. While a caller is still waiting for a result, that default is
     /// extended to at most 30 s. The deadline of a leave shortens the timeout, and so does the remaining
@@ -304,8 +368,8 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// An actor that stops for another reason, such as a deletion, begins no new request. Without fencing, the same
     /// can apply to a move in the 30 s after a partition has healed.
     ///
-    /// A leave allows the actors at least 60 % of its timeout, and their states must be sent within the first
-    /// 75 %. With fenced placement, the remaining lease is between 60 % and 95 % of the lease duration.
+    /// A leave allows the actors at least 60 % of its timeout. With fenced placement, the remaining lease is
+    /// between 60 % and 95 % of the lease duration.
     #[doc(alias = "stop timeout")]
     pub fn stop_within(mut self, limit: Duration) -> Self {
         self.stop_within = Some(limit.min(MAX_DURATION));
@@ -341,22 +405,27 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
         self
     }
 
-    /// Keeps the replica [unready](actix_memberlist::Cluster::add_readiness_check) until the host has taken over its
-    /// share of the keys. With [`keep_state`](Self::keep_state), the check also stops the rollout of a release that
-    /// cannot read most of its peers' states. No check is added if the host cannot start.
+    /// Makes the host's [readiness check](actix_memberlist::ReadinessCheck) apply even if the replica knows no ready
+    /// peer, or has already been ready.
     ///
-    /// Before its first readiness, a host samples the states of its peers, and warns if some are unreadable.
+    /// By default, a host that starts before the replica's first readiness keeps the replica unready beside a ready
+    /// peer, until the host has taken over its share of the keys. That stops the rollout of a release that cannot read
+    /// most of the [kept states](Self::keep_state), which the host samples from its peers.
     ///
-    /// This is the usual way to add the check. Pass a [`Keyed`] to `add_readiness_check` yourself only if it
-    /// came from [`Services::keys`].
-    ///
-    /// A new replica that is cut off from some of the old replicas gets no keys. With this check, the new replica stays
-    /// unready and names an old replica that it cannot reach, until the path works or that replica has gone. A dead
-    /// replica counts as gone only while the new replica reaches another old replica. If a path breaks during its first
-    /// handoffs, the new replica gives its keys back. Keys that have already crossed the broken path wait until the
-    /// path is repaired or the release is rolled back.
+    /// A new replica that is cut off from some of the old replicas gets no keys. It stays unready and names an old
+    /// replica that it cannot reach, until the path works or that replica has gone. A dead replica counts as gone only
+    /// while the new replica reaches another old replica. If a path breaks during its first handoffs, the new replica
+    /// gives its keys back. Keys that have already crossed the broken path wait until the path is repaired or the
+    /// release is rolled back.
     pub fn with_readiness_check(mut self) -> Self {
-        self.has_readiness_check = true;
+        self.check_mode = CheckMode::Strict;
+        self
+    }
+
+    /// Lets the replica become ready whatever happens to this host. A release that cannot read the kept states then
+    /// replaces the replicas that can.
+    pub fn without_readiness_check(mut self) -> Self {
+        self.check_mode = CheckMode::Off;
         self
     }
 
@@ -403,15 +472,15 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     ) -> Result<(Keyed, HostHandle), ServicesError> {
         let registry = self.registry.clone();
         let name = self.name.clone();
-        let has_readiness_check = self.has_readiness_check;
+        let check_mode = self.check_mode;
 
         let settings = self.into_settings(new_runner)?;
         let host = start_host(&registry, settings)?;
         let keyed = Keyed::new(&registry, name, Some(host.clone()));
 
         // This is the host's thread, so the check exists before the host first runs.
-        if has_readiness_check && let Some(node) = registry.node.upgrade() {
-            node.add_readiness_check(&keyed);
+        if let Some(node) = registry.node.upgrade() {
+            add_check(&node, check_mode, &keyed);
         }
         Ok((keyed, host))
     }
@@ -422,7 +491,7 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
         new_runner: impl FnOnce(&Arc<str>, NewBody) -> Runner,
     ) -> Result<HostSettings, ServicesError> {
         self.state_types.validate()?;
-        let keeps_state = matches!(self.state_hooks, Some((SaveHook::Keep(_), _)));
+        let keeps_state = self.state_hooks.is_some();
         let limits = self.limits(keeps_state)?;
         for ignored in &self.ignored {
             tracing::warn!(name = &*self.name, ignored, "an option of the keyed actors is ignored");
@@ -460,17 +529,11 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
         if self.keep_for.is_some() && !keeps_state {
             return Err(ServicesError::NoKeptState);
         }
-        if keeps_state && self.keep_for.is_none() && self.idle.is_none() {
-            tracing::warn!(
-                name = &*self.name,
-                timeout = ?DEFAULT_IDLE,
-                "kept states are deleted after the default idle timeout; choose their lifetime with `keep_for`"
-            );
-        }
 
+        let default_lifetime = if keeps_state { MAX_DURATION } else { DEFAULT_IDLE };
+        let lifetime = self.keep_for.or(self.idle).unwrap_or(default_lifetime);
         // An actor must not outlive its state.
-        let max_idle = self.keep_for.unwrap_or(MAX_DURATION);
-        let idle = self.idle.unwrap_or(DEFAULT_IDLE).min(max_idle);
-        Ok(Limits { idle, keep_for: self.keep_for, stop_within: self.stop_within })
+        let idle = self.idle.unwrap_or(DEFAULT_IDLE).min(lifetime);
+        Ok(Limits { idle, lifetime, has_keep_for: self.keep_for.is_some(), stop_within: self.stop_within })
     }
 }

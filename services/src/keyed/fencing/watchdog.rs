@@ -25,7 +25,7 @@ use crate::registry::state::State;
 /// How long a host's thread may be blocked before the watchdog moves the host's keys to other hosts. Applies
 /// only to best-effort placement.
 ///
-/// A failover loses all actor states, and this mode has no lease that would force an early failover. The
+/// A failover loses all that the actors have in memory, and this mode has no lease that would force an early failover. The
 /// timeout is therefore much longer than a typical lease.
 const HUNG_TIMEOUT_BY_VIEW: Duration = Duration::from_secs(30);
 
@@ -58,15 +58,13 @@ pub(crate) fn hung_timeout(fencing: Option<&Fencing>, has_store: bool) -> Durati
 /// best-effort placement, the host is removed only if another node can take over. Runs on the node's thread
 /// until the host stops.
 ///
-/// `limit` is the [`hung_timeout`]. `write_off_states` counts the host's states as lost, and returns their number. It
-/// is `None` if the states outlive the host.
+/// `limit` is the [`hung_timeout`].
 pub(crate) async fn watchdog(
     presence: Weak<Presence>,
     registry: Arc<Registry>,
     name: Arc<str>,
     hosting: Hosting,
     limit: Duration,
-    write_off_states: Option<impl Fn() -> u64>,
 ) {
     let has_keys = hosting != Hosting::Singleton;
     // Only hosts with keys have the first stage, whose short timeout needs frequent checks.
@@ -98,16 +96,8 @@ pub(crate) async fn watchdog(
         let name = &*name;
         let has_just_reached_limit = (limit..limit + interval).contains(&blocked_for);
         if blocked_for >= limit && may_remove {
-            let states = write_off_states.as_ref().map(|write_off| write_off());
             presence.revoke_as_hung();
-            let with_or_without = if states.is_some() { "without" } else { "with" };
-            tracing::error!(
-                %node,
-                name,
-                ?limit,
-                states,
-                "the thread of keyed actors or a job is blocked; moving them {with_or_without} their states"
-            );
+            tracing::error!(%node, name, ?limit, "the thread of keyed actors or a job is blocked; moving them");
         } else if has_just_reached_limit {
             // No host can take over, so this host stays. The block is logged only once.
             tracing::error!(

@@ -32,9 +32,9 @@
 //! lease before the end of the lease that the host had when the stop began.
 //!
 //! In both placement modes, the actor is then dropped, and the outcome of its unfinished requests is unknown. With
-//! `hand_over`, its state is lost, and counted as `slow_actor`. With `keep_state`, a successor starts the next actor
-//! from the last saved state, and later changes are counted as `unsaved`. If the actor's worker thread is blocked, that
-//! loss is counted at the `finish` deadline, and the actor is dropped when the thread continues.
+//! `keep_state`, a successor starts the next actor from the last saved state, and later changes are counted as
+//! `unsaved`. If the actor's worker thread is blocked, that loss is counted at the `finish` deadline, and the actor is
+//! dropped when the thread continues.
 //!
 //! If the new owner cannot learn that the actor has ended, it waits until this node is gone from its view in
 //! best-effort placement, and until this host's lease has expired in fenced placement.
@@ -71,9 +71,6 @@ struct Deadlines {
     stop_actors: Instant,
     /// The wait for a successor ends.
     find_successor: Instant,
-    /// No further states are sent. A later transfer could not be acknowledged before the node leaves, so this host
-    /// would not know whether the states arrived.
-    send_states: Instant,
     /// The host gives up on whatever it has not handed off.
     finish: Instant,
     /// If the node is still a member, its leave counts as cancelled.
@@ -84,13 +81,12 @@ impl Deadlines {
     fn new(now: Instant, timeout: Duration) -> Self {
         let timeout = timeout.min(MAX_DURATION);
         let deadline = now + timeout;
-        // The actors must stop when only `sending_time` is left. The next three deadlines divide that time.
+        // The actors must stop when only `sending_time` is left. The next two deadlines divide that time.
         let sending_time = (timeout / 5).min(MAX_SENDING_TIME);
         Self {
             suspend: now + timeout / 3,
             stop_actors: deadline - sending_time,
             find_successor: deadline - sending_time * 6 / 10,
-            send_states: deadline - sending_time * 3 / 10,
             finish: deadline - sending_time / 10,
             cancel: now + timeout.max(ANNOUNCEMENT_TIME) * 2,
         }
@@ -117,7 +113,7 @@ pub(crate) struct Situation {
 /// The things that the host still has to hand off.
 #[derive(Clone, Copy)]
 pub(crate) enum Remainder {
-    /// Slots, actors, or states of `hand_over`.
+    /// Slots, actors, or resumable keys.
     Slots,
     /// Only states of `keep_state` in the node's store, on which the cluster still depends.
     Store,
@@ -128,10 +124,10 @@ pub(crate) enum Remainder {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LeaveAction {
     SuspendActors,
-    /// Drop the actors that are still running and have state.
+    /// Drop the actors that are still running and have unsaved changes.
     DropActors,
-    /// Drop the states of `hand_over` that wait for a successor to fetch them.
-    DropHandedStates,
+    /// Drop the resumable keys and the changes of stragglers, which wait for a successor to fetch them.
+    DropUnfetched,
     /// Drop the states of `keep_state` that no other node has.
     DropKeptStates,
 }
@@ -198,11 +194,11 @@ impl Leaving {
         if self.has_passed(|deadlines| deadlines.finish, now) {
             actions.extend([
                 LeaveAction::DropActors,
-                LeaveAction::DropHandedStates,
+                LeaveAction::DropUnfetched,
                 LeaveAction::DropKeptStates,
             ]);
         } else if self.successor_deadline(situation) <= now && !situation.has_successor {
-            actions.push(LeaveAction::DropHandedStates);
+            actions.push(LeaveAction::DropUnfetched);
             // Actors that are still stopping may need the store for their last responses.
             if !situation.has_running_actors {
                 actions.push(LeaveAction::DropKeptStates);
@@ -290,9 +286,5 @@ impl Leaving {
     /// Returns whether a fenced host may confirm its release, because it has had nothing to hand off for [`LINGER`].
     pub(crate) fn has_stayed_drained(&self, now: Instant) -> bool {
         matches!(self.stage, Stage::Lingering(since) if since + LINGER <= now)
-    }
-
-    pub(crate) fn may_send_states(&self, now: Instant) -> bool {
-        !self.has_passed(|deadlines| deadlines.send_states, now)
     }
 }

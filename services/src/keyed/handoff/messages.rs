@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::keyed::clock::before;
-use crate::keyed::saved_state::HandedState;
+use crate::keyed::saved_state::SavedState;
 use crate::placement::hashing::{HostId, Slot};
 
 /// The slots that an [`EarlyRelease`] asks for. As a message of its own, it names no slots and serves as a ping.
@@ -38,48 +38,21 @@ impl Releases {
     }
 
     /// Returns the actor states of all slots, in the order to which the lists in the response refer.
-    fn states(&self) -> impl Iterator<Item = &HandedState> {
+    pub(crate) fn states(&self) -> impl Iterator<Item = &SavedState> {
         self.0.iter().flat_map(|released| released.handoff.states.values())
     }
 
-    fn states_mut(&mut self) -> impl Iterator<Item = &mut HandedState> {
+    fn states_mut(&mut self) -> impl Iterator<Item = &mut SavedState> {
         self.0.iter_mut().flat_map(|released| released.handoff.states.values_mut())
     }
 }
 
-/// [`Releases`] with the schemas of its actor states.
+/// [`Releases`] with the schemas of its states. Placeholders have no schema, so both lists are empty.
 #[derive(Serialize, Deserialize)]
 struct TypedReleases {
     releases: Releases,
-    /// The distinct schemas of the actor states.
     descriptions: Vec<Bytes>,
-    /// For each actor state in `releases`, in order, the index of its schema in `descriptions`.
     types: Vec<usize>,
-}
-
-impl From<Releases> for TypedReleases {
-    fn from(releases: Releases) -> Self {
-        let mut descriptions = Vec::new();
-        let mut types = Vec::new();
-        for state in releases.states() {
-            if let Some(index) = descriptions.iter().position(|known| *known == state.description) {
-                types.push(index);
-            } else {
-                types.push(descriptions.len());
-                descriptions.push(state.description.clone());
-            }
-        }
-        Self { releases, descriptions, types }
-    }
-}
-
-impl From<TypedReleases> for Releases {
-    fn from(TypedReleases { mut releases, descriptions, types }: TypedReleases) -> Self {
-        for (state, index) in releases.states_mut().zip(types) {
-            state.description = descriptions.get(index).cloned().unwrap_or_default();
-        }
-        releases
-    }
 }
 
 /// Asks a host to release some slots, even if some of their actors are still busy. The slots' new owner sends this
@@ -89,7 +62,7 @@ impl From<TypedReleases> for Releases {
 #[peer_message(library, kind = "services.release/3")]
 pub(crate) struct EarlyRelease {
     pub(crate) release: Release,
-    /// Whether the sender recovers kept states from the stores, so that the response need not contain them.
+    /// Always `true`. A host of 0.1.7 would otherwise move its kept states from its store into the response.
     pub(crate) has_store: bool,
 }
 
@@ -107,26 +80,17 @@ pub(crate) struct EarlyReleases {
 impl EarlyReleases {
     pub(crate) fn new(releases: Releases, busy: BusyList, now: Instant) -> Self {
         let idle_times = releases.states().map(|state| state.idle_time(now)).collect();
-        Self { releases: releases.into(), idle_times, busy }
+        let releases = TypedReleases { releases, descriptions: Vec::new(), types: Vec::new() };
+        Self { releases, idle_times, busy }
     }
 
     pub(crate) fn unpack(self, now: Instant) -> (Releases, BusyList) {
-        let mut releases = Releases::from(self.releases);
+        let mut releases = self.releases.releases;
         for (state, idle_time) in releases.states_mut().zip(self.idle_times) {
             state.last_request = Some(before(now, idle_time));
         }
         (releases, self.busy)
     }
-}
-
-/// Tells a slot's previous owner how many of the handed-off actor states the new owner could not decode. The
-/// new owner sends this message before it acknowledges the handoff.
-#[derive(Message, PeerMessage, Serialize, Deserialize)]
-#[rtype(result = "()")]
-#[peer_message(library, kind = "services.states-refused/1")]
-pub(crate) struct StatesRefused {
-    pub(crate) from: HostId,
-    pub(crate) count: u32,
 }
 
 /// A host's confirmation that it has released a slot: the host does not own the slot and runs no actors in
@@ -147,13 +111,12 @@ pub(crate) struct HandoffState {
     /// A counter that increases each time a new owner opens the slot. The most recent handoff therefore has
     /// the highest generation.
     pub(crate) generation: u64,
-    /// Whether the receiver becomes responsible for these actor states. If `false`, the states are only a
-    /// copy of what was already handed off to another host.
+    /// Whether the receiver gets the slot's custody. If `false`, this is only a copy of a handoff to another host.
     pub(crate) is_fresh: bool,
     /// Whether any actor has run in the slot.
     pub(crate) is_used: bool,
-    /// The states of the slot's actors, by key.
-    pub(crate) states: BTreeMap<Arc<str>, HandedState>,
+    /// A placeholder for each key whose actor is to be restarted. Only `hand_over` of 0.1.7 sends real states.
+    pub(crate) states: BTreeMap<Arc<str>, SavedState>,
 }
 
 /// Notifies another host that the sender's placement or slots have changed. The receiver repeats any pending

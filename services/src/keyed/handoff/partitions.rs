@@ -1,6 +1,5 @@
-//! Remembers which hosts were recently cut off from this host. After a partition, this decides whose state wins
-//! for a key that both sides have used. A host with a store of kept states also learns here that it may be on the
-//! minority side. Used only in best-effort placement.
+//! Remembers which hosts were recently cut off from this host. A host with a store of kept states learns here that it
+//! may be on the minority side of a partition. Used only in best-effort placement.
 //!
 //! A node that peers have declared dead refutes that by raising its *incarnation*. A higher incarnation is therefore
 //! the sign that this node has returned from a partition.
@@ -12,12 +11,7 @@ use actix_memberlist::internal::with_view;
 use actix_memberlist::{Cluster, MemberState, NodeId, View, WeakCluster};
 
 use super::slot::STATE_RETENTION;
-use super::slot::conflict::Winner;
 use crate::placement::versions::Offer;
-
-/// Hosts that were declared dead within this time of each other count as one side of a partition. An isolated
-/// node can need more than a minute to declare all of its peers dead.
-const DETECTION_TIME: Duration = Duration::from_secs(120);
 
 /// How long a host that has lost all its peers at once acknowledges no change of a kept state. Afterwards it
 /// assumes that the peers have crashed, because it would otherwise be unavailable for good.
@@ -32,8 +26,6 @@ const MAX_LOST: usize = 256;
 /// The hosts as this host saw them when one of them was declared dead.
 #[derive(Clone, Copy)]
 pub(crate) struct Split {
-    /// The number of hosts that were alive and not suspected, including this host.
-    reachable: usize,
     /// Whether fewer than half of the hosts were reachable.
     is_outnumbered: bool,
     /// Whether more than half of the hosts were reachable.
@@ -51,7 +43,6 @@ impl Split {
             if node.is_in_touch() { offers.iter().filter(is_reachable).count().max(1) } else { 1 };
 
         Self {
-            reachable,
             is_outnumbered: offers.len() > 2 * reachable,
             has_majority: offers.len() < 2 * reachable,
             incarnation: view.local().incarnation,
@@ -65,15 +56,6 @@ struct LostHost {
     died_at: Instant,
     split: Split,
     returned_at: Option<Instant>,
-}
-
-impl LostHost {
-    /// Returns whether both hosts were declared dead within `DETECTION_TIME` of each other.
-    fn is_lost_with(&self, other: &Self) -> bool {
-        let earlier = self.died_at.min(other.died_at);
-        let later = self.died_at.max(other.died_at);
-        later - earlier <= DETECTION_TIME
-    }
 }
 
 /// Returns `None` if the view does not contain this instance of the node.
@@ -174,28 +156,9 @@ impl Partitions {
         self.outnumbered_since().is_some_and(|since| now < since + MINORITY_TIMEOUT)
     }
 
-    /// Decides a conflict between this host, the receiver, and the states that `sender` hands off. The side with more
-    /// hosts wins.
-    pub(crate) fn winner(&self, sender: &NodeId) -> Winner {
-        // The handoff itself proves that the sender has returned.
-        let has_returned = |lost: &&LostHost| lost.returned_at.is_some() || lost.node == *sender;
-        let Some(returned_host) = self.lost_hosts.iter().find(has_returned) else {
-            return Winner::UnpausedHost;
-        };
-
-        let mut lost_together = self.lost_hosts.iter().filter(|lost| lost.is_lost_with(returned_host));
-        // A host that has not returned may have crashed, so it does not count for the other side.
-        let other_side_size = lost_together.clone().filter(has_returned).count();
-        let was_smaller_side =
-            lost_together.any(|lost| lost.split.is_outnumbered || lost.split.reachable < other_side_size);
-
-        if was_smaller_side {
-            Winner::Sender
-        } else if self.lost_hosts.iter().any(|lost| lost.node == *sender) {
-            Winner::Receiver
-        } else {
-            // The sender was never cut off from this host, so the partition does not decide.
-            Winner::UnpausedHost
-        }
+    /// Returns whether this host and `peer` may have been on different sides of a partition that has just healed.
+    pub(crate) fn was_split_from(&self, peer: &NodeId) -> bool {
+        let is_other_side = |lost: &LostHost| lost.returned_at.is_some() && !lost.split.has_majority;
+        self.lost_hosts.iter().any(|lost| lost.node == *peer || is_other_side(lost))
     }
 }

@@ -17,11 +17,11 @@ use crate::placement::hashing::{HostId, Slot};
 use crate::placement::offers::peer_of;
 
 /// How long to wait for a slot's previous owner to respond to a release request. The timeout is long because
-/// the response may contain megabytes of actor state.
+/// the response may contain megabytes of keys.
 pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a host keeps waiting for a previous owner whose lease has expired. The timeout starts again each
-/// time that owner releases a slot, so that a transfer of actor states can finish. Used only in fenced
+/// time that owner releases a slot, so that a long handoff can finish. Used only in fenced
 /// placement.
 pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -89,7 +89,7 @@ impl Handoffs {
         }
     }
 
-    pub(crate) fn is_expecting_states(&self) -> bool {
+    pub(crate) fn is_expecting_slots(&self) -> bool {
         self.requests.values().any(|requests| requests.in_flight.is_some())
     }
 
@@ -130,7 +130,6 @@ impl Handoffs {
         node: &Cluster,
         slots: &Slots,
         version: u64,
-        has_store: bool,
         now: Instant,
     ) -> Vec<impl Future<Output = ReleaseResponse> + use<>> {
         let slots_by_owner = slots.release_requests();
@@ -158,7 +157,7 @@ impl Handoffs {
             requests.unanswered_since.get_or_insert(now);
 
             due.push(async move {
-                let response = peer.ask(&EarlyRelease { release, has_store }, RELEASE_TIMEOUT).await;
+                let response = peer.ask(&EarlyRelease { release, has_store: true }, RELEASE_TIMEOUT).await;
                 let result = response.map(|releases| releases.unpack(clock::now()));
                 ReleaseResponse { host, result }
             });

@@ -12,27 +12,22 @@
 //! In any phase, a slot is *draining* while its actors are being stopped. A draining slot is neither opened
 //! nor released.
 //!
-//! When a slot moves, the saved states of its actors move with it. The *generation* increases with each owner, and so
-//! shows which of two sets of states is newer. In best-effort placement, each owner adds one when it opens the slot. In
-//! fenced placement, the generation is the last placement version in which the owner had the slot. States that a host
-//! stores without custody are only a *copy*.
+//! The *generation* increases with each owner, and so shows which of two handoffs is newer. In best-effort placement,
+//! each owner adds one when it opens the slot. In fenced placement, the generation is the last placement version in
+//! which the owner had the slot.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::keyed::key::StopReason;
-use crate::keyed::reporting::loss::Loss;
-use crate::keyed::saved_state::{HandedState, MIN_EXPIRY_INTERVAL};
 use crate::placement::hashing::HostId;
 use crate::placement::versions::OwnershipPeriod;
 
-pub(crate) mod conflict;
+mod actors;
 mod handoff;
-mod states;
 
-/// How long a host keeps the actor states of a slot that has moved away, so that the slot's next owner can
-/// fetch them.
+/// How long a host keeps what it has of a slot that has moved away, so that the slot's next owner can fetch it.
 pub(crate) const STATE_RETENTION: Duration = Duration::from_secs(30);
 
 /// How long a slot's new owner waits for a possible previous owner that might never respond. Used only in
@@ -66,15 +61,11 @@ pub(crate) enum SlotAction {
     /// Keep the actors, but do not poll them.
     Pause,
     Stop(StopReason),
-    /// Stop the actors, because the sender of a handoff has used the slot too. If a key has both an actor and
-    /// a state from that sender, keep only the winner's state.
-    ResolveConflict {
-        sender_wins: bool,
-    },
+    /// Restart the actors, because the sender of a handoff has used the slot too.
+    Restart,
 }
 
-/// A previous owner of a slot. Such a host may still be running actors in the slot, or may still hold their
-/// saved states.
+/// A previous owner of a slot. Such a host may still be running actors in the slot, or may still have its custody.
 #[derive(Debug)]
 pub(crate) struct PreviousOwner {
     pub(crate) period: OwnershipPeriod,
@@ -102,22 +93,18 @@ struct HandoffId {
     generation: u64,
 }
 
-/// Tracks which host is responsible for a slot's latest actor states. That host is said to have custody of
-/// the states. Applies only while the slot is not open on this host.
+/// Whether this host is the last to have had the slot, so that it must hand the slot off. Applies only while the slot
+/// is not open on this host.
 #[derive(Debug, Default)]
 enum Custody {
-    /// This host is not responsible for the slot's actor states. Any states that it stores are only a copy.
     #[default]
     Unknown,
-    /// This host is responsible for the slot's actor states, and has not sent them.
+    /// This host has the custody, and has not sent it.
     Held,
-    /// This host has sent the slot's actor states to another host, and stays responsible for them until the
-    /// receiver acknowledges them.
+    /// This host has handed the slot off, and stays responsible for it until the receiver acknowledges that.
     Sent { receiver: HostId, sent_at: Instant },
-    /// The receiver has acknowledged the states.
+    /// The receiver has acknowledged the handoff.
     Confirmed { receiver: HostId, sent_at: Instant },
-    /// The slot has come back before the receiver acknowledged the states. They are only a copy, but may be the last.
-    Returned,
 }
 
 /// The hosts that must release a slot before this host can open it.
@@ -128,8 +115,8 @@ enum Awaiting {
     /// All other hosts must release the slot, because its previous owner is unknown. `asked` is the sorted
     /// list of hosts asked so far. Used only in best-effort placement.
     AllHosts { asked: Vec<HostId> },
-    /// No other host needs to release the slot. The host that was responsible for the slot's actor states has
-    /// already handed them off. Used only in best-effort placement.
+    /// No other host needs to release the slot. The host with the custody has already handed it off.
+    /// Used only in best-effort placement.
     Nobody,
 }
 
@@ -138,10 +125,8 @@ enum Awaiting {
 pub(crate) struct SlotState {
     pub(crate) owner: Option<HostId>,
     pub(crate) phase: Phase,
-    /// The time from which the expiry of the slot's saved actor states is measured.
+    /// When the slot moved away, or when its last actor stopped after that.
     since: Option<Instant>,
-    /// The time before which none of the saved states can be idle for too long.
-    next_expiry: Option<Instant>,
     running_actors: usize,
     is_draining: bool,
 
@@ -155,44 +140,23 @@ pub(crate) struct SlotState {
     /// followed only once, which prevents a loop when two hosts redirect to each other. Used only in
     /// best-effort placement.
     followed_redirects: Vec<HandoffId>,
-    /// The lowest handoff generation whose actor states are still valid. After the earlier generations, the
-    /// slot had an owner that did not hand off its own states. States from those generations are therefore
-    /// stale.
-    min_generation: u64,
-    /// The lowest handoff generation for which a copy of actor states is still valid. Used only in fenced
-    /// placement.
-    ///
-    /// A later owner of the slot may have produced newer states than the copy. The value is therefore raised
-    /// when such an owner has released all its slots and left.
-    ///
-    /// The limit applies only to copies. If another host is still responsible for the states, the later owner
-    /// never received them.
-    min_copy_generation: u64,
 
     custody: Custody,
     /// A counter that increases each time a new owner opens the slot.
     generation: u64,
     /// Whether any actor has run in the slot, on this host or on the hosts that handed it off.
     is_used: bool,
-    states: BTreeMap<Arc<str>, HandedState>,
-    state_bytes: usize,
-    /// The last handoff that made this host responsible for the slot's states. Used to detect duplicate handoffs.
+    /// The keys without a kept state whose actors the slot's owner restarts, each with the time of its last request.
+    pub(crate) resumable: BTreeMap<Arc<str>, Instant>,
+    /// The last handoff that gave this host the custody. Used to detect duplicate handoffs.
     last_handoff: Option<HandoffId>,
-    /// The losses of actor states that the host has not reported yet, as pairs of reason and count.
-    pub(crate) losses: Vec<(Loss, usize)>,
 }
 
 /// Methods that handle changes in the slot's ownership.
 impl SlotState {
     /// Takes ownership of the slot, and starts waiting for the owners of the earlier `periods`. With
     /// `waits_for_all_hosts`, the slot waits for all other hosts too.
-    pub(crate) fn gain(
-        &mut self,
-        periods: Vec<OwnershipPeriod>,
-        waits_for_all_hosts: bool,
-        min_generation: u64,
-        now: Instant,
-    ) {
+    pub(crate) fn gain(&mut self, periods: Vec<OwnershipPeriod>, waits_for_all_hosts: bool, now: Instant) {
         // A slot that was never released has had no other owner, unless that host did not know this one.
         let is_precaution = self.has_custody();
         let grace_until = is_precaution.then_some(now + GRACE_PERIOD);
@@ -206,13 +170,9 @@ impl SlotState {
         self.previous_owners =
             periods.into_iter().map(|period| PreviousOwner { period, grace_until, is_precaution }).collect();
 
-        self.min_generation = min_generation;
-        // States that this host has not sent stay in its custody. States that it has sent are now only a copy.
-        self.custody = match self.custody {
-            Custody::Held => Custody::Held,
-            Custody::Sent { .. } | Custody::Returned => Custody::Returned,
-            Custody::Unknown | Custody::Confirmed { .. } => Custody::Unknown,
-        };
+        if !self.has_custody() {
+            self.custody = Custody::Unknown;
+        }
     }
 
     /// Gives up ownership of the slot. `last_version` is the last placement version in which this host owned it.
@@ -223,8 +183,8 @@ impl SlotState {
                 self.generation = last_version;
             }
         }
-        self.end_wait(mode);
 
+        self.awaiting = Awaiting::PreviousOwners;
         self.phase = Phase::Elsewhere;
         self.since = Some(now);
         self.is_draining = self.running_actors > 0;
@@ -272,37 +232,6 @@ impl SlotState {
         self.followed_redirects.clear();
     }
 
-    /// Stops waiting for the slot's previous owners. Drops the slot's saved actor states if another host may
-    /// have had newer states.
-    fn end_wait(&mut self, mode: PlacementMode) {
-        if self.has_stale_states(mode) {
-            // If the receiver never got the states, no other host can report their loss.
-            if matches!(self.custody, Custody::Returned) {
-                self.lose(Loss::Conflict, self.states.len());
-            }
-            self.drop_states(Loss::Conflict);
-            if mode == PlacementMode::Fenced {
-                // The limit for copies must not raise the generation. The original states may still be on
-                // their way, and would then look outdated to this host and to the slot's next owner.
-                self.generation = self.generation.max(self.min_generation);
-            }
-        }
-
-        self.min_generation = 0;
-        self.min_copy_generation = 0;
-        self.awaiting = Awaiting::PreviousOwners;
-    }
-
-    /// Returns whether a later owner may have had newer states. In best-effort placement, the order of the owners is
-    /// unknown, so states in custody never count as stale.
-    fn has_stale_states(&self, mode: PlacementMode) -> bool {
-        let is_copy = !self.has_custody();
-        if is_copy {
-            return self.generation < self.min_generation.max(self.min_copy_generation);
-        }
-        mode == PlacementMode::Fenced && self.generation < self.min_generation
-    }
-
     /// Closes an open slot until its states have been recovered again. `version` is the current placement version.
     pub(crate) fn reopen(&mut self, mode: PlacementMode, version: u64) {
         match mode {
@@ -322,30 +251,21 @@ impl SlotState {
         self.phase == Phase::Waiting && !self.is_draining && (is_handed_off || is_released_by_all)
     }
 
-    /// Returns whether the slot has no handoff in progress, and no loss to report.
+    /// Returns whether the slot has no handoff in progress.
     pub(crate) fn is_settled(&self) -> bool {
-        self.phase != Phase::Waiting
-            && self.previous_owners.is_empty()
-            && !self.is_unclaimed()
-            && self.losses.is_empty()
+        self.phase != Phase::Waiting && self.previous_owners.is_empty() && !self.is_unclaimed()
     }
 
-    pub(crate) fn open(&mut self, mode: PlacementMode, now: Instant) {
-        self.end_wait(mode);
+    pub(crate) fn open(&mut self, mode: PlacementMode) {
+        // An earlier use of the slot still counts only if this host has custody.
+        self.is_used &= self.has_custody();
 
-        // An earlier use of the slot still counts only if this host has custody. A slot with states is always used.
-        let continues_use = self.is_used && self.has_custody();
-        self.is_used = continues_use || !self.states.is_empty();
-
+        self.awaiting = Awaiting::PreviousOwners;
         self.phase = Phase::Open;
-        self.since = Some(now);
         // Custody is tracked only while the slot is not open.
         self.custody = Custody::Unknown;
         if mode == PlacementMode::BestEffort {
             self.generation = self.generation.saturating_add(1);
         }
-
-        // The actors of `resume_after_move` get time to start, however old their states are.
-        self.next_expiry = Some(now + MIN_EXPIRY_INTERVAL);
     }
 }

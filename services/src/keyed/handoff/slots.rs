@@ -7,11 +7,11 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use super::messages::{HandoffState, Released};
-use super::slot::conflict::Winner;
-use super::slot::{GRACE_PERIOD, Phase, PlacementMode, PreviousOwner, SlotAction, SlotState};
+use super::messages::Released;
+use super::slot::{
+    GRACE_PERIOD, Phase, PlacementMode, PreviousOwner, STATE_RETENTION, SlotAction, SlotState,
+};
 use crate::keyed::key::StopReason;
-use crate::keyed::reporting::loss::Loss;
 use crate::keyed::slot_table::SlotTable;
 use crate::placement::hashing::{HostId, Slot};
 use crate::placement::versions::{Placement, Rule};
@@ -32,6 +32,8 @@ pub(crate) struct Slots {
     /// The slots that no other host can own, and that open once their states have been recovered from the stores.
     /// `None` if the slots need no recovery.
     recoverable: Option<Vec<Slot>>,
+    /// The number of resumable keys that could not be handed off, and that the host has not reported yet.
+    pub(crate) dropped_keys: usize,
 }
 
 impl Slots {
@@ -45,6 +47,7 @@ impl Slots {
             actions: Vec::new(),
             awaits_placement: true,
             recoverable: None,
+            dropped_keys: 0,
         }
     }
 
@@ -84,12 +87,6 @@ impl Slots {
         self.table.revision()
     }
 
-    /// Returns `false` if no saved state can have expired at `now`.
-    pub(crate) fn may_expire(&self, now: Instant) -> bool {
-        let Some(summary) = self.table.known_summary() else { return true };
-        summary.earliest_expiry.is_some_and(|expiry| expiry <= now)
-    }
-
     fn is_known_as_settled(&self) -> bool {
         self.table.known_summary().is_some_and(|summary| summary.is_settled)
     }
@@ -101,7 +98,7 @@ impl Slots {
     }
 
     /// Works like [`unless_settled`](Self::unless_settled).
-    pub(crate) fn unless_settled_mut(&mut self) -> &mut [SlotState] {
+    fn unless_settled_mut(&mut self) -> &mut [SlotState] {
         if self.is_known_as_settled() { &mut [] } else { &mut self.table }
     }
 
@@ -123,11 +120,6 @@ impl Slots {
         self.awaits_placement = false;
         let owners = placement.owners(self.rule);
         let previous_version = std::mem::replace(&mut self.version, version);
-        // The placement does not show the owners before its oldest version, and they may have had newer states.
-        let min_generation = match self.mode {
-            PlacementMode::Fenced => placement.oldest.saturating_sub(1),
-            PlacementMode::BestEffort => 0,
-        };
 
         for (slot, state) in (0..).zip(self.table.iter_mut()) {
             state.owner = owners.current(slot).cloned();
@@ -145,7 +137,7 @@ impl Slots {
                 self.actions.push((slot, SlotAction::Stop(StopReason::Moved)));
             }
             if is_own && state.phase == Phase::Elsewhere {
-                state.gain(other_periods, waits_for_all_hosts, min_generation, now);
+                state.gain(other_periods, waits_for_all_hosts, now);
             }
         }
     }
@@ -162,13 +154,12 @@ impl Slots {
     }
 
     /// Gives up all slots immediately, without a handoff.
-    pub(crate) fn lose_all(&mut self, loss: Loss, now: Instant) {
+    pub(crate) fn lose_all(&mut self, now: Instant) {
         self.awaits_placement = true;
         for (slot, state) in (0..).zip(self.table.iter_mut()) {
             state.owner = None;
             if state.phase != Phase::Elsewhere {
                 state.give_up(self.mode, self.version, now);
-                state.drop_states(loss);
                 self.actions.push((slot, SlotAction::Stop(StopReason::Lost)));
             }
         }
@@ -232,25 +223,20 @@ impl Slots {
     /// Stops waiting for the previous owners for which `is_over` returns `true`. These hosts have not
     /// responded, but can no longer be running actors.
     pub(crate) fn forget_previous_owners(&mut self, is_over: impl Fn(&PreviousOwner) -> bool) {
-        let mode = self.mode;
         for state in self.unless_settled_mut().iter_mut().filter(|state| !state.previous_owners.is_empty()) {
-            state.forget_previous_owners(mode, &is_over);
+            state.previous_owners.retain(|owner| !is_over(owner));
         }
     }
 
     /// Handles a previous owner's release of a slot. Returns whether the release was applied and can be
     /// acknowledged.
     ///
-    /// `wait_id` is the slot's `wait_id` at the time when the release was requested. `drop_unreadable`
-    /// removes the actor states that this host cannot decode. `winner` decides conflicts, and is `None` if the
-    /// actors have no state to hand off.
+    /// `wait_id` is the slot's `wait_id` at the time when the release was requested.
     pub(crate) fn receive_release(
         &mut self,
         sender: &HostId,
         Released { slot, mut handoff, given_to }: Released,
         wait_id: u64,
-        drop_unreadable: impl FnOnce(&mut HandoffState),
-        winner: Option<Winner>,
         now: Instant,
     ) -> bool {
         let Some(state) = self.table.get_mut(usize::from(slot)) else { return false };
@@ -260,16 +246,16 @@ impl Slots {
         }
 
         state.deduplicate(sender, &mut handoff);
-        drop_unreadable(&mut handoff);
+        state.receive_keys(&handoff, now);
 
         if !is_awaited {
-            // The slot has moved on, and this host passes the states to its next owner.
-            state.receive_late(self.mode, handoff);
+            // The slot has moved on, and this host passes it to its next owner.
+            state.receive_late(self.mode, &handoff);
         } else if self.mode == PlacementMode::Fenced {
-            state.receive_fenced(sender, handoff);
+            state.receive_fenced(sender, &handoff);
         } else {
             let given_to = given_to.filter(|host| *host != self.local_host);
-            let action = state.receive_by_view(sender, handoff, given_to, winner, now);
+            let action = state.receive_by_view(sender, &handoff, given_to, now);
             if let Some(action) = action {
                 self.actions.push((slot, action));
             }
@@ -279,7 +265,7 @@ impl Slots {
 
     /// Opens the slots that no other host can still own. If `knows_all_hosts` is false, this host opens only the
     /// slots that were handed off to it.
-    pub(crate) fn open_ready(&mut self, knows_all_hosts: bool, now: Instant) {
+    pub(crate) fn open_ready(&mut self, knows_all_hosts: bool) {
         let free_slots: Vec<Slot> = (0..)
             .zip(self.unless_settled())
             .filter(|(_, state)| state.is_ready_to_open(knows_all_hosts))
@@ -292,7 +278,7 @@ impl Slots {
             return;
         }
         for slot in free_slots {
-            self.open(slot, now);
+            self.open(slot);
         }
     }
 
@@ -301,8 +287,8 @@ impl Slots {
         self.recoverable.as_mut().map_or_default(std::mem::take)
     }
 
-    pub(crate) fn open(&mut self, slot: Slot, now: Instant) {
-        self.table[usize::from(slot)].open(self.mode, now);
+    pub(crate) fn open(&mut self, slot: Slot) {
+        self.table[usize::from(slot)].open(self.mode);
         self.actions.push((slot, SlotAction::Open));
     }
 
@@ -321,7 +307,7 @@ impl Slots {
     }
 
     /// Handles a release request, and releases each requested slot that can be handed off now. The total size of the
-    /// returned actor states is at most `max_bytes`.
+    /// returned placeholders is at most `max_bytes`.
     pub(crate) fn release(
         &mut self,
         requester: &HostId,
@@ -337,13 +323,19 @@ impl Slots {
                 continue;
             }
 
-            // A slot that alone exceeds `max_bytes` loses its largest states. A slot that does not fit into the rest
-            // of this response waits for the next request.
-            state.shrink_to(max_bytes);
-            if bytes + state.state_bytes() <= max_bytes {
-                bytes += state.state_bytes();
-                released.push(state.release(slot, requester, now));
+            // A slot that does not fit into the rest of this response waits for the next request.
+            let mut slot_bytes = 0;
+            let first_excess = state.placeholders().find(|(key, placeholder)| {
+                slot_bytes += placeholder.size(key);
+                bytes + slot_bytes > max_bytes
+            });
+            match first_excess {
+                None => {}
+                Some(_) if bytes > 0 => continue,
+                Some((key, _)) => self.dropped_keys += state.resumable.split_off(&key).len(),
             }
+            bytes += slot_bytes;
+            released.push(state.release(slot, requester, now));
         }
         released
     }
@@ -370,7 +362,7 @@ impl Slots {
         unclaimed
     }
 
-    /// Returns whether this host owns no slots, runs no actors, and has no states left to hand off.
+    /// Returns whether this host owns no slots, runs no actors, and has no keys left to hand off.
     pub(crate) fn is_drained(&self) -> bool {
         self.table.iter().all(SlotState::is_drained)
     }
@@ -379,10 +371,28 @@ impl Slots {
         self.table.get(usize::from(slot)).is_some_and(SlotState::has_custody)
     }
 
-    /// Returns the number of saved states that this host is responsible for. States inside running actors are
-    /// excluded.
-    pub(crate) fn held_states(&self) -> usize {
-        self.table.summary(Summary::of).held_states
+    /// Returns whether a slot still waits for a previous owner.
+    pub(crate) fn awaits_releases(&self) -> bool {
+        self.unless_settled().iter().any(|state| !state.previous_owners.is_empty())
+    }
+
+    pub(crate) fn has_resumable_keys(&self) -> bool {
+        self.table.summary(Summary::of).has_resumable_keys
+    }
+
+    /// Forgets the resumable keys of the slots that no new owner has fetched in time.
+    pub(crate) fn drop_unfetched_keys(&mut self, now: Instant) {
+        if self.table.summary(Summary::of).has_moved_keys {
+            self.drop_keys(|state| state.is_releasable_for(STATE_RETENTION, now));
+        }
+    }
+
+    /// Forgets the resumable keys of the slots for which `is_over` returns `true`.
+    pub(crate) fn drop_keys(&mut self, is_over: impl Fn(&SlotState) -> bool) {
+        for state in self.table.iter_mut().filter(|state| is_over(state)) {
+            self.dropped_keys += state.held_keys();
+            state.resumable.clear();
+        }
     }
 
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut SlotState> {
@@ -398,10 +408,11 @@ struct Summary {
     waiting: usize,
     open: usize,
 
-    held_states: usize,
+    has_resumable_keys: bool,
+    /// Whether a slot that belongs to another host has resumable keys.
+    has_moved_keys: bool,
     /// Whether every slot [is settled](SlotState::is_settled).
     is_settled: bool,
-    earliest_expiry: Option<Instant>,
 }
 
 impl Summary {
@@ -413,14 +424,9 @@ impl Summary {
                 Phase::Waiting => summary.waiting += 1,
                 Phase::Open => summary.open += 1,
             }
-            summary.held_states += slot.held_states();
+            summary.has_resumable_keys |= !slot.resumable.is_empty();
+            summary.has_moved_keys |= !slot.resumable.is_empty() && slot.phase == Phase::Elsewhere;
             summary.is_settled &= slot.is_settled();
-
-            if let Some(expiry) = slot.earliest_expiry()
-                && summary.earliest_expiry.is_none_or(|earliest| expiry < earliest)
-            {
-                summary.earliest_expiry = Some(expiry);
-            }
         }
         summary
     }

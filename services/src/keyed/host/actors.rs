@@ -1,7 +1,4 @@
 //! Starts the actor of a key, and handles its end.
-//!
-//! A new actor gets its state from one of two places. With `keep_state`, the state is in the node's store
-//! ([`SharedStore`]). With `hand_over`, it waits in the key's slot.
 
 use std::sync::Arc;
 
@@ -10,7 +7,6 @@ use actix_memberlist::internal::lock;
 
 use super::{Host, PlacementSource};
 use crate::keyed::activation::runner::EndReport;
-use crate::keyed::activation::unloading::Unloading;
 use crate::keyed::activation::{Activation, Ending};
 use crate::keyed::backups::copy::Activity;
 use crate::keyed::backups::deletion::delete_if_requested;
@@ -19,9 +15,10 @@ use crate::keyed::backups::store::limits::Rejection;
 use crate::keyed::clock;
 use crate::keyed::handoff::slot::Phase;
 use crate::keyed::key::{ActorKey, StateOrigin, StopReason};
+use crate::keyed::reporting::loss::Loss;
 use crate::keyed::routing::messages::Refusal;
 use crate::keyed::routing::queue::Queue;
-use crate::keyed::saved_state::HandedState;
+use crate::keyed::saved_state::SavedState;
 use crate::placement::hashing::Slot;
 use crate::placement::offers::Hosting;
 
@@ -33,12 +30,12 @@ const MAX_REASON_CHARS: usize = 1000;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum StartCause {
     Request,
-    /// The key has moved to this host, and the actors use `resume_after_move`.
+    /// The key has moved to this host, or its actor has failed, and the actor must run without a request.
     Move,
 }
 
 /// The state of a starting actor, if it has one, and where that state comes from.
-type InitialState = (Option<HandedState>, StateOrigin);
+type InitialState = (Option<SavedState>, StateOrigin);
 
 /// Notifies the host that the task of one of its actors has finished.
 #[derive(Message)]
@@ -136,7 +133,12 @@ impl Host {
         let shared = self.keys.shared.clone();
         let activation = Arc::new(Activation::new(slot, actor_key, token, queue, permit, shared));
         activation.is_resumed.store(cause == StartCause::Move);
-        self.set_initial_state(&activation, slot, state);
+        if let Some(shared_store) = self.shared_store() {
+            activation.starts_untouched.store(!shared_store.lock().has_changed(slot, key));
+        }
+        *lock(&activation.state) = state.map(Box::new);
+
+        self.slots.state_mut(slot).record_actor_start();
         self.spawn_actor(&activation, slot, ctx);
         Some(activation)
     }
@@ -148,31 +150,23 @@ impl Host {
         key: &Arc<str>,
         cause: StartCause,
     ) -> Result<InitialState, Rejection> {
-        let Some(shared_store) = self.shared_store() else { return self.take_handed_state(slot, key) };
+        let Some(shared_store) = self.keys.shared.store.as_ref() else {
+            return self.admit_without_state(slot, key);
+        };
 
+        // From now on, the store decides whether the actor is restarted.
+        self.slots.state_mut(slot).resumable.remove(key);
         self.evict_if_untouched_and_unreadable(shared_store, slot, key);
-        let initial_state = self.attach_kept_state(shared_store, slot, key, cause)?;
-        // The slot only counts the actor, because the state comes from the store.
-        self.slots.state_mut(slot).record_actor_start(key);
-        Ok(initial_state)
+        self.attach_kept_state(shared_store, slot, key, cause)
     }
 
-    /// Takes the key's state from its slot, and counts the new actor there.
-    fn take_handed_state(&mut self, slot: Slot, key: &Arc<str>) -> Result<InitialState, Rejection> {
-        let running_actors = self.keys.shared.running_actors.load();
+    fn admit_without_state(&mut self, slot: Slot, key: &str) -> Result<InitialState, Rejection> {
+        let last_request = self.slots.state_mut(slot).resumable.get(key).copied();
         let max_keys = self.settings.max_keys;
-        // The published number of states is an upper bound, and is cheaper than the exact count.
-        let may_be_full = running_actors + self.reporter.borrow().stats.states >= max_keys;
-        if may_be_full {
-            let is_new_key = !self.slots.state_mut(slot).states().contains_key(key);
-            if is_new_key && running_actors + self.slots.held_states() >= max_keys {
-                return Err(Rejection::TooManyKeys(max_keys));
-            }
+        if last_request.is_none() && self.keys.shared.running_actors.load() >= max_keys {
+            return Err(Rejection::TooManyKeys(max_keys));
         }
-
-        let state = self.slots.state_mut(slot).record_actor_start(key);
-        let origin = if state.is_some() { StateOrigin::Restored } else { StateOrigin::New };
-        Ok((state, origin))
+        Ok((last_request.map(SavedState::placeholder), StateOrigin::New))
     }
 
     /// Drops a kept state that has never changed, if this release cannot read it. A release with another state type
@@ -225,22 +219,6 @@ impl Host {
         self.warn("a new key was refused", rejection);
     }
 
-    /// Gives the state to a new actor. With `keep_state`, also decides whether the actor may be unloaded.
-    fn set_initial_state(&self, activation: &Activation, slot: Slot, state: Option<HandedState>) {
-        if let Some(shared_store) = self.shared_store() {
-            let has_changed = shared_store.lock().has_changed(slot, &activation.key);
-            activation.starts_untouched.store(!has_changed);
-            // With `resume_after_move`, actors must run without requests, so they are not unloaded.
-            if !self.settings.resumes_after_move {
-                activation.unloading.store(Unloading::Allowed);
-            }
-        } else {
-            activation.set_has_state(state.is_some());
-        }
-
-        *lock(&activation.state) = state.map(Box::new);
-    }
-
     /// Starts the actor's task, which sends [`ActivationEnded`] when it finishes.
     fn spawn_actor(&mut self, activation: &Arc<Activation>, slot: Slot, ctx: &mut Context<Self>) {
         self.keys.shared.running_actors.fetch_add(1);
@@ -259,31 +237,28 @@ impl Host {
 
 /// Handling the end of an actor.
 impl Host {
-    /// Keeps the state of an actor that has ended for the key's next actor, or counts the state as lost.
-    fn keep_final_state(&mut self, slot: Slot, key: &Arc<str>, activation: &Activation, ending: &Ending) {
-        let state = match activation.take_state(ending) {
-            Ok(state) => state,
-            Err((loss, details)) => {
-                self.reporter.borrow_mut().count_lost(loss, 1, || details);
-                None
-            }
-        };
-
+    /// Counts the unsaved changes of an actor that has ended, and decides whether the actor is restarted.
+    fn settle_state(&mut self, slot: Slot, key: &Arc<str>, activation: &Activation, ending: &Ending) {
+        if activation.set_has_unsaved_changes(false) {
+            self.reporter.borrow_mut().count_lost(Loss::Unsaved, 1, String::new);
+        }
         if activation.is_straggler() {
-            self.record_straggler_end(slot, key, state);
-        } else if let Some(shared_store) = self.shared_store() {
-            // `resume_after_move` restarts the actor of a dormant state, but not that of a resting state.
-            let is_self_stop_or_idle = matches!(activation.key.stop_reason(), None | Some(StopReason::Idle));
-            let has_finished = matches!(ending, Ending::Stopped) && is_self_stop_or_idle;
+            return self.record_straggler_end(slot, key);
+        }
+
+        let is_self_stop_or_idle = matches!(activation.key.stop_reason(), None | Some(StopReason::Idle));
+        let has_finished = matches!(ending, Ending::Stopped) && is_self_stop_or_idle;
+        if let Some(shared_store) = self.shared_store() {
             let activity = if has_finished { Activity::Resting } else { Activity::Dormant };
-            let has_state = shared_store.detach(slot, key, activity);
-            if has_state && !has_finished {
-                self.resume_later();
-            }
-        } else if let Some(state) = state {
-            self.slots.state_mut(slot).keep_state(key.clone(), state);
-            self.slots.state_mut(slot).reset_age(clock::now());
-            self.resume_later();
+            shared_store.detach(slot, key, activity);
+        } else if has_finished {
+            self.slots.state_mut(slot).resumable.remove(key);
+        } else if self.settings.resumes_after_move && !matches!(ending, Ending::FailedStart(_)) {
+            self.slots.state_mut(slot).resumable.insert(key.clone(), activation.last_active.load());
+        }
+
+        if self.is_resumable(slot, key) {
+            self.resuming.retry_later(clock::now());
         }
     }
 
@@ -323,9 +298,8 @@ impl Host {
     /// Removes an actor from its slot's count. If the slot was waiting only for that actor, notifies the hosts that
     /// have asked for slots.
     fn record_end_in_slot(&mut self, slot: Slot) {
-        let is_drained = self.slots.state_mut(slot).record_actor_end();
+        let is_drained = self.slots.state_mut(slot).record_actor_end(clock::now());
         if is_drained {
-            self.slots.state_mut(slot).reset_age(clock::now());
             self.handoffs.notify_waiting_hosts();
             self.timer.advance_soon();
         }
@@ -341,7 +315,7 @@ impl Handler<ActivationEnded> for Host {
         entry.task = None;
         self.keys.shared.running_actors.fetch_sub(1);
 
-        self.keep_final_state(slot, &key, &activation, &ending);
+        self.settle_state(slot, &key, &activation, &ending);
         if self.slots.phase(slot) == Phase::Elsewhere {
             let new_owner = self.slots.owner(slot).cloned();
             activation.queue.refuse_all(&Refusal::Elsewhere(new_owner));

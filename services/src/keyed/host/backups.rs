@@ -172,8 +172,9 @@ impl Host {
         self.timer.advance_soon();
     }
 
-    /// Returns whether the sample of the peers' states is still pending, or was mostly unreadable.
+    /// Returns whether the sample of the peers' states is still pending, or this host cannot read their states.
     pub(super) fn may_be_unable_to_read_states(&self) -> bool {
-        self.backups.as_ref().is_some_and(|backups| backups.sampling.holds_back())
+        self.refuses_handed_states
+            || self.backups.as_ref().is_some_and(|backups| backups.sampling.holds_back())
     }
 }

@@ -51,7 +51,9 @@ impl Host {
         // The startup delay lets hosts that start together discover each other.
         let knows_all_owners =
             self.has_synced_registry() && (startup_delay_end <= now || view.alive_count() == 1);
-        self.slots.open_ready(knows_all_owners, now);
+        if !self.refuses_handed_states {
+            self.slots.open_ready(knows_all_owners);
+        }
         if now < startup_delay_end {
             self.timer.advance_at(startup_delay_end);
         }

@@ -16,7 +16,6 @@ use crate::keyed::fencing::lease::Lease;
 use crate::keyed::fencing::permit::Basis;
 use crate::keyed::handoff::leaving::Leaving;
 use crate::keyed::handoff::messages::Release;
-use crate::keyed::reporting::loss::Loss;
 use crate::placement::hashing::HostId;
 use crate::placement::offers::Hosts;
 use crate::placement::versions::Placement;
@@ -35,7 +34,9 @@ impl Host {
 
         // The lease store lists every host that may own a slot, so there is no unknown host to wait for.
         let knows_all_owners = true;
-        self.slots.open_ready(knows_all_owners, now);
+        if !self.refuses_handed_states {
+            self.slots.open_ready(knows_all_owners);
+        }
 
         if let Some(read) = by_lease.read_if_due(now) {
             Self::spawn_call(read, ctx);
@@ -62,12 +63,10 @@ impl Host {
         let oldest_leased_version = by_lease.lease.oldest_in_use(now);
 
         let placement = &by_lease.lease.placement;
-        for slot in self.slots.unless_settled_mut() {
-            slot.forget_released(|period| placement.is_released(period));
-        }
         self.slots.forget_previous_owners(|owner| {
             let has_lease_expired = owner.period.until <= oldest_leased_version;
-            has_lease_expired && !self.handoffs.is_transferring(&owner.period.host, now)
+            placement.is_released(&owner.period)
+                || (has_lease_expired && !self.handoffs.is_transferring(&owner.period.host, now))
         });
     }
 
@@ -102,7 +101,7 @@ impl Host {
         self.reporter.borrow_mut().stats.lost_leases += 1;
         self.warn("lease lost; stopping fenced actors", &by_lease.problem);
 
-        self.slots.lose_all(Loss::LostLease, now);
+        self.slots.lose_all(now);
         self.apply_slot_actions(ctx);
         self.permit_actors_until(None);
     }
@@ -181,10 +180,11 @@ impl Host {
         now: Instant,
         ctx: &mut Context<Self>,
     ) -> Option<Vec<HostId>> {
+        let needs_handoff = self.needs_handoff();
         let PlacementSource::Lease(by_lease) = &mut self.source else { return None };
         let local_host = &self.slots.local_host;
         // The pings only protect the states that this host is about to hand off.
-        if !self.settings.state_types.has_state() || !by_lease.lease.placement.lists(local_host) {
+        if !needs_handoff || !by_lease.lease.placement.lists(local_host) {
             return Some(Vec::new());
         }
         if let Some(unresponsive) = by_lease.successors.unresponsive(now) {

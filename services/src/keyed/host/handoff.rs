@@ -1,27 +1,22 @@
 //! The new owner's side of a handoff.
 //!
-//! The new owner of a slot asks each previous owner to release the slot. The response carries the slot's actor states,
-//! and lists the keys whose actors are still busy. This module sends those requests and applies the responses.
+//! The new owner of a slot asks each previous owner to release the slot. The response lists the keys whose
+//! actors are to be restarted, or are still busy. This module sends those requests and applies the responses.
 
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use actix::prelude::*;
 use actix_memberlist::Cluster;
-use actix_memberlist::internal::unlogged;
+use actix_memberlist::internal::accepts_unreadable_states;
 
 use super::{Host, PlacementSource};
 use crate::keyed::clock;
 use crate::keyed::handoff::busy_keys::SlotKey;
-use crate::keyed::handoff::messages::{HandoffState, HostUpdate, Releases, StatesRefused};
+use crate::keyed::handoff::messages::{HandoffState, HostUpdate, Releases};
 use crate::keyed::handoff::protocol::ReleaseResponse;
-use crate::keyed::handoff::slot::conflict::Winner;
 use crate::keyed::reporting::loss::Loss;
-use crate::keyed::reporting::reporter::Reporter;
-use crate::keyed::state_types::StateTypes;
 use crate::placement::hashing::{HostId, Slot, slot_of};
-use crate::placement::offers::peer_of;
 
 impl Host {
     /// Returns the latest lease store version that this host has read, or 0 in best-effort placement.
@@ -42,8 +37,7 @@ impl Host {
     /// Sends the release requests that are due.
     pub(super) fn ask_previous_owners(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
         let version = self.placement_version();
-        let has_store = self.keeps_state();
-        let requests = self.handoffs.ask_previous_owners(node, &self.slots, version, has_store, now);
+        let requests = self.handoffs.ask_previous_owners(node, &self.slots, version, now);
 
         for request in requests {
             ctx.spawn(request.into_actor(self).map(|response, host, ctx| {
@@ -62,6 +56,16 @@ impl Host {
         let Ok((releases, busy_keys)) = response.result else { return };
 
         self.mark_as_reachable(&response.host);
+        let real_states = releases.states().filter(|state| !state.is_placeholder()).count();
+        if real_states > 0 && self.may_refuse_states() {
+            self.refuses_handed_states = true;
+            self.reporter.borrow_mut().count_refused(&response.host.node(), real_states);
+            self.withdraw_offer();
+        }
+        // Without an acknowledgement, the sender keeps its states, and restores them when their slots return.
+        if self.refuses_handed_states {
+            return;
+        }
         let received_slots = self.receive_slots(&response.host, releases, &requested_slots);
 
         // No actor may start here for a key whose previous actor is still running.
@@ -71,6 +75,12 @@ impl Host {
                 self.busy_keys.awaited.wait_for(SlotKey { slot, key }, busy_host, self.placement_version());
             }
         }
+    }
+
+    /// Returns whether this host can still give its slots back to a peer without a store.
+    fn may_refuse_states(&self) -> bool {
+        let is_overridden = self.registry.node.upgrade().is_some_and(|node| accepts_unreadable_states(&node));
+        !self.reporter.borrow().was_ready && !is_overridden && self.has_peer_without_store()
     }
 
     /// Makes the slots wait for a previous owner that has responded, however long its actors take to stop. The wait
@@ -93,10 +103,6 @@ impl Host {
         Releases(releases): Releases,
         requested_slots: &BTreeMap<Slot, u64>,
     ) -> BTreeSet<Slot> {
-        let winner = self.conflict_winner(sender);
-        // A store keeps even the states that this release cannot read.
-        let keeps_unreadable_states = self.keeps_state();
-        let mut refused_states = 0;
         let mut received_slots = BTreeSet::new();
 
         for released in releases {
@@ -104,71 +110,22 @@ impl Host {
             let generation = released.handoff.generation;
             let Some(&wait_id) = requested_slots.get(&slot) else { continue };
 
-            let filter_states = |handoff: &mut HandoffState| {
-                if !keeps_unreadable_states {
-                    refused_states +=
-                        drop_unreadable(handoff, sender, &self.settings.state_types, &self.reporter);
-                }
-            };
-            let is_applied =
-                self.slots.receive_release(sender, released, wait_id, filter_states, winner, clock::now());
+            let HandoffState { states, is_fresh, .. } = &released.handoff;
+            let lost_states = states.values().filter(|state| *is_fresh && !state.is_placeholder()).count();
+            // The slot may already be open.
+            if !states.is_empty() {
+                self.resuming.retry_later(clock::now());
+            }
+
+            let is_applied = self.slots.receive_release(sender, released, wait_id, clock::now());
             if is_applied {
+                self.reporter.borrow_mut().count_lost(Loss::Incompatible, lost_states, String::new);
                 self.handoffs.acknowledge(sender, slot, generation);
                 received_slots.insert(slot);
             }
         }
-
-        if refused_states > 0 {
-            self.send_refused_count(sender, refused_states);
-        }
         received_slots
     }
-
-    /// Decides whose state is kept if both this host and `sender` have a key. Returns `None` if the actors have no
-    /// state.
-    fn conflict_winner(&self, sender: &HostId) -> Option<Winner> {
-        if !self.settings.state_types.has_state() {
-            return None;
-        }
-
-        match self.partitions.winner(&sender.node()) {
-            // Without a known partition, the host that has paused its slots loses. A host that is out of touch
-            // pauses them only when the contact resumes, but must lose already.
-            Winner::UnpausedHost if !self.permit.may_begin() => Some(Winner::Sender),
-            winner => Some(winner),
-        }
-    }
-
-    /// Tells the previous owner how many of its states this host could not read.
-    fn send_refused_count(&self, previous_owner: &HostId, count: u32) {
-        let Some(node) = self.registry.node.upgrade() else { return };
-        let Some(peer) = peer_of(&node, previous_owner) else { return };
-        // The loss is counted here in any case. This only completes the previous owner's `LeaveReport`.
-        let _ = unlogged(peer).send(&StatesRefused { from: self.slots.local_host.clone(), count });
-    }
-}
-
-/// Removes the states that this release cannot read from a handoff. Returns the number of those that count as lost.
-fn drop_unreadable(
-    handoff: &mut HandoffState,
-    sender: &HostId,
-    state_types: &StateTypes,
-    reporter: &RefCell<Reporter>,
-) -> u32 {
-    let mut lost_states = 0;
-    handoff.states.retain(|_, state| {
-        let Err(why) = state_types.check(state) else { return true };
-
-        // Report the loss only if this handoff made this host responsible for the states. If the states are only a
-        // copy, the responsible host reports the loss.
-        if handoff.is_fresh {
-            lost_states += 1;
-            let details = || format!("a state from {}: {why}", sender.node());
-            reporter.borrow_mut().count_lost(Loss::Incompatible, 1, details);
-        }
-        false
-    });
-    lost_states
 }
 
 impl Handler<HostUpdate> for Host {
@@ -185,13 +142,5 @@ impl Handler<HostUpdate> for Host {
         self.handoffs.ask_again(&from);
         self.busy_keys.awaited.ask_again(&from);
         self.timer.advance_soon();
-    }
-}
-
-impl Handler<StatesRefused> for Host {
-    type Result = ();
-
-    fn handle(&mut self, StatesRefused { from, count }: StatesRefused, _: &mut Context<Self>) {
-        self.reporter.borrow_mut().count_refused_by(from.node().name(), count);
     }
 }

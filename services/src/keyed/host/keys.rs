@@ -11,7 +11,7 @@ use super::{Host, PlacementSource};
 use crate::keyed::activation::Activation;
 use crate::keyed::clock::Reading;
 use crate::keyed::handoff::busy_keys::DRAIN_TIME;
-use crate::keyed::handoff::slot::{Phase, SlotAction, SlotState};
+use crate::keyed::handoff::slot::{Phase, SlotAction};
 use crate::keyed::key::StopReason;
 use crate::keyed::routing::messages::Refusal;
 use crate::keyed::routing::queue::Envelope;
@@ -122,7 +122,7 @@ impl Host {
     }
 
     /// Applies an action to each key of a slot. Returns the keys that have no actor.
-    fn apply_to_keys(&mut self, slot: Slot, action: SlotAction) -> Vec<Arc<str>> {
+    fn apply_to_keys(&self, slot: Slot, action: SlotAction) -> Vec<Arc<str>> {
         let mut keys_without_actor = Vec::new();
         for (key, entry) in self.keys.of_slot(slot) {
             if let Some(refusal) = self.refusal_after(action, slot) {
@@ -137,8 +137,15 @@ impl Host {
                 SlotAction::Open => self.continue_actor(slot, key, activation),
                 SlotAction::Pause => activation.is_slot_open.store(false),
                 SlotAction::Stop(reason) => activation.stop(reason),
-                SlotAction::ResolveConflict { sender_wins } => {
-                    resolve_conflict(self.slots.state_mut(slot), activation, sender_wins);
+                // The other host may have changed the data that the actor has loaded from storage. A kept state is
+                // saved first, because the stores decide which side's state wins.
+                SlotAction::Restart => {
+                    activation.is_slot_open.store(false);
+                    activation.stop(if self.keeps_state() {
+                        StopReason::Moved
+                    } else {
+                        StopReason::Replaced
+                    });
                 }
             }
         }
@@ -173,20 +180,4 @@ impl Host {
             activation.stop(StopReason::Replaced);
         }
     }
-}
-
-/// Stops an actor because another host has used its slot too, and has handed off its own states for the slot.
-/// `sender_wins` is whether those states take precedence.
-fn resolve_conflict(slot: &mut SlotState, activation: &Activation, sender_wins: bool) {
-    let key = activation.key.text();
-    if !sender_wins {
-        slot.drop_loser(key);
-    }
-
-    // An actor that keeps its state is restarted too. The other host may have changed the data that the actor has
-    // loaded from storage.
-    let has_sender_state = slot.states().contains_key(key);
-    let reason = if has_sender_state { StopReason::Replaced } else { StopReason::Moved };
-    activation.is_slot_open.store(false);
-    activation.stop(reason);
 }

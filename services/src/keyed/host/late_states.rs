@@ -15,10 +15,10 @@ use crate::keyed::clock;
 use crate::keyed::handoff::busy_keys::awaited::CollectResponse;
 use crate::keyed::handoff::busy_keys::late_state::{Collect, Collected, LateChange, Receipt};
 use crate::keyed::handoff::busy_keys::{DRAIN_TIME, SlotKey};
-use crate::keyed::handoff::slot::{Phase, STATE_RETENTION};
+use crate::keyed::handoff::slot::STATE_RETENTION;
 use crate::keyed::key::StopReason;
 use crate::keyed::reporting::loss::Loss;
-use crate::keyed::saved_state::{HandedState, MAX_SLOT_STATES};
+use crate::keyed::saved_state::MAX_SLOT_STATES;
 use crate::placement::hashing::{HostId, Slot, slot_of};
 use crate::placement::offers::peer_of;
 
@@ -45,15 +45,16 @@ impl Host {
             let slot_key = SlotKey { slot, key: activation.key.text().clone() };
             let stragglers = &mut self.busy_keys.stragglers;
             activation.late_state.get_or_init(|| stragglers.add(slot_key, store.as_deref_mut()));
+            if store.is_none() && self.settings.resumes_after_move {
+                self.slots.state_mut(slot).resumable.insert(activation.key.text().clone(), now);
+            }
         }
-        self.slots.state_mut(slot).forget_actors();
+        self.slots.state_mut(slot).forget_actors(now);
     }
 
-    /// Records the end of a straggler, with the state that it has saved for `hand_over`, and notifies the hosts that
-    /// may be waiting for it.
-    pub(super) fn record_straggler_end(&mut self, slot: Slot, key: &Arc<str>, state: Option<HandedState>) {
-        let slot_key = SlotKey { slot, key: key.clone() };
-        self.busy_keys.stragglers.end(&slot_key, state, clock::now());
+    /// Records the end of a straggler, and notifies the hosts that may be waiting for it.
+    pub(super) fn record_straggler_end(&mut self, slot: Slot, key: &Arc<str>) {
+        self.busy_keys.stragglers.end(&SlotKey { slot, key: key.clone() }, clock::now());
 
         self.handoffs.notify(self.slots.owner(slot).cloned());
         self.handoffs.notify_waiting_hosts();
@@ -70,20 +71,13 @@ impl Host {
         }
     }
 
-    /// Gives up on the stragglers that ended before `ended_before` and were not collected, and counts their states
-    /// as lost.
-    pub(super) fn abandon_stragglers(&mut self, ended_before: Instant, loss: Loss) {
+    /// Gives up on the stragglers that ended before `ended_before` and were not collected.
+    pub(super) fn abandon_stragglers(&mut self, ended_before: Instant) {
         let states = self.busy_keys.stragglers.abandon(ended_before);
-
-        let loss = if !self.keeps_state() {
-            loss
-        } else if self.settings.has_periodic_backups {
-            Loss::Unsaved
-        } else {
-            // With plain `keep_state`, nothing is lost, because the new owner has every change that was acknowledged.
-            return;
-        };
-        self.reporter.borrow_mut().count_lost(loss, states, String::new);
+        // Without periodic backups, the new owner has every change that was acknowledged.
+        if self.settings.has_periodic_backups {
+            self.reporter.borrow_mut().count_lost(Loss::Unsaved, states, String::new);
+        }
     }
 
     /// Responds to a [`Collect`] request for one key. The `receipt` says what the new owner has done with the key's
@@ -140,7 +134,7 @@ impl Host {
             return;
         }
 
-        self.abandon_stragglers(clock::before(now, STATE_RETENTION), Loss::NoSuccessor);
+        self.abandon_stragglers(clock::before(now, STATE_RETENTION));
         // If a slot has returned to this host, the host collects from its own stragglers.
         self.busy_keys.await_returned(&self.slots);
 
@@ -196,7 +190,6 @@ impl Host {
         self.timer.advance_soon();
     }
 
-    /// Stores a straggler's change: in the store with `keep_state`, and in the key's slot with `hand_over`.
     fn apply_late_change(&mut self, slot_key: SlotKey, change: LateChange) {
         let now = clock::now();
         if let Some(shared_store) = &self.keys.shared.store {
@@ -204,30 +197,12 @@ impl Host {
             return;
         }
 
-        let slot = slot_key.slot;
-        let is_responsible = self.slots.phase(slot) == Phase::Open || self.slots.has_custody(slot);
-        if !is_responsible {
-            // Without a receipt, the straggler keeps the change.
-            return;
-        }
-
+        // A host without a store has no use for the state, but the straggler waits for a receipt.
         self.busy_keys.awaited.set_receipt(&slot_key, Receipt::Stored(change.number));
-        if let Some(state) = change.into_state(now) {
-            self.keep_late_state(slot_key, state);
-        }
-    }
-
-    /// Keeps a late state of `hand_over` for the key's next actor, or counts it as lost.
-    fn keep_late_state(&mut self, SlotKey { slot, key }: SlotKey, state: HandedState) {
-        let type_check = self.settings.state_types.check(&state);
-        let has_actor = self.keys.activation(slot, &key).is_some();
-
-        if has_actor {
-            self.reporter.borrow_mut().count_lost(Loss::Conflict, 1, String::new);
-        } else if let Err(why) = type_check {
-            self.reporter.borrow_mut().count_lost(Loss::Incompatible, 1, || why);
+        if change.into_state(now).is_some_and(|state| state.is_placeholder()) {
+            self.slots.state_mut(slot_key.slot).resumable.insert(slot_key.key, now);
         } else {
-            self.slots.state_mut(slot).keep_state(key, state);
+            self.reporter.borrow_mut().count_lost(Loss::Incompatible, 1, String::new);
         }
     }
 }

@@ -111,19 +111,13 @@ impl Host {
     fn carry_out(&mut self, action: LeaveAction, now: Instant) {
         match action {
             LeaveAction::SuspendActors => self.keys.stop_all(StopReason::Moved),
-            LeaveAction::DropActors => {
-                self.keys.abandon_states(Loss::SlowActor, &mut self.reporter.borrow_mut());
+            LeaveAction::DropActors => self.keys.abandon_unsaved(&mut self.reporter.borrow_mut()),
+            LeaveAction::DropUnfetched => {
+                self.slots.drop_keys(|_| true);
+                self.abandon_stragglers(now);
             }
-            LeaveAction::DropHandedStates => self.drop_handed_states(Loss::NoSuccessor, now),
             LeaveAction::DropKeptStates => self.drop_kept_states(Loss::NoSuccessor),
         }
-    }
-
-    pub(super) fn drop_handed_states(&mut self, loss: Loss, now: Instant) {
-        for slot in self.slots.iter_mut() {
-            slot.drop_states(loss);
-        }
-        self.abandon_stragglers(now, loss);
     }
 
     /// Drops the states of `keep_state` that no other node has.
@@ -201,18 +195,17 @@ impl Host {
     }
 
     fn may_have_states(&self) -> bool {
-        if !self.settings.state_types.has_state() {
-            return false;
-        }
-        self.held_states() > 0
-            || self.shared_store().is_some_and(|shared_store| shared_store.lock().len() > 0)
-            || self.slots.count(Phase::Waiting) > 0
+        let has_any = match self.shared_store() {
+            Some(shared_store) => shared_store.lock().len() > 0,
+            None => self.keys.len() > 0 || self.slots.has_resumable_keys(),
+        };
+        self.needs_handoff() && (has_any || self.slots.count(Phase::Waiting) > 0)
     }
 
     fn remainder(&self, has_successor: bool) -> Remainder {
-        // A response in flight may make this host responsible for more states.
-        let may_receive_states = self.settings.state_types.has_state() && self.handoffs.is_expecting_states();
-        if !self.slots.is_drained() || may_receive_states || !self.busy_keys.stragglers.is_empty() {
+        // A response in flight may make this host responsible for more slots.
+        let may_receive_slots = self.needs_handoff() && self.handoffs.is_expecting_slots();
+        if !self.slots.is_drained() || may_receive_slots || !self.busy_keys.stragglers.is_empty() {
             return Remainder::Slots;
         }
         if self.is_store_needed(has_successor) { Remainder::Store } else { Remainder::Nothing }

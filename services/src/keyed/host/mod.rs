@@ -88,6 +88,7 @@ pub(crate) struct HostSettings {
     pub(crate) limits: Limits,
     pub(crate) request_types: Vec<RequestType>,
     pub(crate) state_types: Rc<StateTypes>,
+    /// Whether all actors are restarted after a move, and not only those with a kept state and work of their own.
     pub(crate) resumes_after_move: bool,
     pub(crate) max_keys: usize,
     /// The limit for the node's store, or `None` if the actors do not use `keep_state`.
@@ -153,6 +154,8 @@ pub(crate) struct Host {
     /// `None` unless the actors use `keep_state`.
     backups: Option<Backups>,
     resuming: Resuming,
+    /// Whether this host leaves all keys to its peers, because they have tried to hand it states of `hand_over`.
+    refuses_handed_states: bool,
     /// Set while the host is handing off all its slots.
     leaving: Option<Leaving>,
     leave_waiters: LeaveWaiters,
@@ -204,6 +207,7 @@ impl Host {
             backups: store.clone().map(Backups::new),
             handoffs: Handoffs::default(),
             resuming: Resuming::default(),
+            refuses_handed_states: false,
             leaving: None,
             leave_waiters: LeaveWaiters::default(),
             last_host: LastHost::default(),
@@ -264,13 +268,10 @@ impl Host {
 
     /// Starts the task on the node's thread that takes this host out of service if its thread hangs.
     fn start_watchdog(setup: &HostSetup, presence: &Arc<Presence>) -> Result<(), Stopped> {
-        let HostSetup { registry, settings, reporter, store, .. } = setup;
-        // A store keeps its states while the host is out of service, so they are not written off as lost.
-        let write_off = store.is_none().then(|| reporter.borrow().write_off_callback());
+        let HostSetup { registry, settings, store, .. } = setup;
         let timeout = hung_timeout(settings.fencing.as_ref(), store.is_some());
         let presence = Arc::downgrade(presence);
-        let task =
-            watchdog(presence, registry.clone(), settings.name.clone(), settings.hosting, timeout, write_off);
+        let task = watchdog(presence, registry.clone(), settings.name.clone(), settings.hosting, timeout);
 
         let node = registry.node.upgrade().ok_or(Stopped)?;
         spawn(&node, task)?;
@@ -336,7 +337,10 @@ impl Host {
         self.handoffs.send_updates(&node, &self.slots, self.placement_version(), now);
 
         self.refuse_expired_requests(now);
-        self.expire_handed_states(now);
+        // The deadlines of a leave decide when its keys are dropped.
+        if !self.leaving.as_ref().is_some_and(Leaving::has_deadline) {
+            self.slots.drop_unfetched_keys(now);
+        }
         self.retry_resuming(now, ctx);
         self.advance_leave(&node, is_member, now, ctx);
 
@@ -376,7 +380,7 @@ impl Host {
         // The registry is updated slightly later than the view.
         let is_member = local.state.is_present() && self.registry.read().id == local.id;
         if !is_member {
-            self.slots.lose_all(Loss::HostStopped, now);
+            self.slots.lose_all(now);
             return false;
         }
 
@@ -389,7 +393,7 @@ impl Host {
 
     /// Starts afresh after the node has rejoined the cluster under a new instance ID.
     fn rejoin_as(&mut self, id: HostId, now: Instant, ctx: &mut Context<Self>) {
-        self.slots.lose_all(Loss::HostStopped, now);
+        self.slots.lose_all(now);
         self.slots.local_host = id;
 
         if self.leaving.as_ref().is_some_and(|leaving| !leaving.is_permanent) {
@@ -401,25 +405,9 @@ impl Host {
         }
     }
 
-    /// Drops the states of `hand_over` that no new owner has fetched in time, or whose keys have become idle.
-    fn expire_handed_states(&mut self, now: Instant) {
-        // The deadlines of a leave decide when its states are dropped.
-        let has_leave_deadline = self.leaving.as_ref().is_some_and(Leaving::has_deadline);
-        if has_leave_deadline || self.is_suspended() || !self.slots.may_expire(now) {
-            return;
-        }
-
-        let mut idle_states = 0;
-        for slot in self.slots.iter_mut().filter(|slot| slot.state_bytes() > 0) {
-            slot.expire_if_moved(now);
-            idle_states += slot.expire_if_idle(self.settings.limits.idle, now);
-        }
-
-        // Without `resume_after_move`, the state of an idle key is dropped by design and does not count as
-        // lost.
-        if self.settings.resumes_after_move {
-            self.reporter.borrow_mut().count_lost(Loss::FailedStart, idle_states, String::new);
-        }
+    /// Returns whether a successor needs anything from this host: kept states, or the keys of actors to restart.
+    fn needs_handoff(&self) -> bool {
+        self.keeps_state() || self.settings.resumes_after_move
     }
 
     /// Reloads the list of hosts now, and whenever it changes in the registry.
@@ -460,6 +448,7 @@ impl Host {
                 }
             }
         }
+        self.refuses_handed_states &= self.has_peer_without_store();
         self.report_lost_hosts(&previous);
         self.notify_new_hosts(&previous);
         if let Some(backups) = &mut self.backups {
@@ -489,8 +478,8 @@ impl Drop for Host {
         self.permit.presence.revoke();
         self.keys.stop_all(StopReason::Lost);
 
-        self.keys.abandon_states(Loss::HostStopped, &mut self.reporter.borrow_mut());
-        self.drop_handed_states(Loss::HostStopped, clock::now());
+        self.keys.abandon_unsaved(&mut self.reporter.borrow_mut());
+        self.abandon_stragglers(clock::now());
 
         // The store outlives the host, so its states are lost only if the node has stopped too.
         let is_node_running = self.registry.node.upgrade().is_some_and(|node| node.is_running());

@@ -1,7 +1,7 @@
 //! The previous owner's side of a handoff.
 //!
 //! The new owner of some slots asks this host to release them. This host responds with those slots that it can release
-//! now, and with their actor states. It notifies the new owner when to ask for the rest.
+//! now. It notifies the new owner when to ask for the rest.
 
 use std::time::Instant;
 
@@ -12,22 +12,18 @@ use actix_memberlist::{Cluster, Stopped, Subscription};
 use super::{Host, PlacementSource};
 use crate::keyed::clock;
 use crate::keyed::handoff::busy_keys::late_state::Collect;
-use crate::keyed::handoff::messages::{
-    EarlyRelease, EarlyReleases, HostUpdate, Release, Releases, StatesRefused,
-};
-use crate::keyed::handoff::slot::conflict::Winner;
+use crate::keyed::handoff::messages::{EarlyRelease, EarlyReleases, HostUpdate, Release, Releases};
 use crate::placement::hashing::{HostId, Slot};
 use crate::placement::offers::Hosting;
 
 /// Registers the handlers for the messages between hosts, under the host's registration `number`.
-pub(super) fn serve(node: &Cluster, number: u64, host: &Addr<Host>) -> [Result<Subscription, Stopped>; 5] {
+pub(super) fn serve(node: &Cluster, number: u64, host: &Addr<Host>) -> [Result<Subscription, Stopped>; 4] {
     let library = LibraryHandlers(node);
     [
         library.serve_at::<Release>(number, host.clone().recipient()),
         library.serve_at::<EarlyRelease>(number, host.clone().recipient()),
         library.serve_at::<Collect>(number, host.clone().recipient()),
         library.serve_at::<HostUpdate>(number, host.clone().recipient()),
-        library.serve_at::<StatesRefused>(number, host.clone().recipient()),
     ]
 }
 
@@ -46,12 +42,13 @@ impl Host {
         // Only a slot that this host has given up can be released, so the placement is updated first.
         self.advance(ctx);
 
-        if !self.may_release_slots(version, now) {
+        // If the requester has seen a newer lease store version, this host might still open the slots.
+        if version > self.placement_version() || self.permit.presence.is_revoked() {
             slots.clear();
         }
-        // Do not report a slot as empty while its states are in flight to this host.
+        // Do not report a slot as unused while its custody is in flight to this host.
         slots.retain(|slot| self.slots.has_custody(*slot) || !self.handoffs.is_expecting(*slot));
-        let ready_slots = self.prepare_slots(slots, &from, request.has_store, now);
+        let ready_slots = self.prepare_slots(slots, &from, now);
 
         let released = self.slots.release(&from, &ready_slots, max_bytes, now);
         if released.len() < requested_count {
@@ -60,48 +57,21 @@ impl Host {
         Releases(released)
     }
 
-    /// Returns whether any slot may be released to a host that has seen the given lease store version.
-    fn may_release_slots(&self, requester_version: u64, now: Instant) -> bool {
-        // If the requester has seen a newer lease store version than this host, this host might still open
-        // the slots, so it must not release them yet.
-        if requester_version > self.placement_version() || self.permit.presence.is_revoked() {
-            return false;
-        }
-
-        // At the end of a leave, it is too late to send states.
-        self.held_states() == 0 || self.leaving.as_ref().is_none_or(|leaving| leaving.may_send_states(now))
-    }
-
     /// Prepares slots for their release to `new_owner`, and returns those that are ready. In a planned move, a slot
-    /// stops waiting for its slow actors. If the new owner has no store, the slot's kept states are moved into the
-    /// handoff.
-    fn prepare_slots(
-        &mut self,
-        mut slots: Vec<Slot>,
-        new_owner: &HostId,
-        new_owner_has_store: bool,
-        now: Instant,
-    ) -> Vec<Slot> {
-        // A new owner without a store needs the kept states in the response.
-        let needs_export = self.keeps_state() && !new_owner_has_store;
-        let accepts_busy_keys = !needs_export && self.settings.hosting != Hosting::Singleton;
+    /// stops waiting for its slow actors.
+    fn prepare_slots(&mut self, mut slots: Vec<Slot>, new_owner: &HostId, now: Instant) -> Vec<Slot> {
+        // A host without a store could not keep the late changes of a kept state.
+        let lacks_store = self.keeps_state() && self.hosts.without_store.contains(new_owner);
+        let accepts_busy_keys = !lacks_store && self.settings.hosting != Hosting::Singleton;
         // After a partition without fencing, the new owner needs all states of a slot to resolve the conflicts.
-        // `UnpausedHost` is the result if this host knows of no partition.
-        let may_conflict =
-            !self.is_fenced() && self.partitions.winner(&new_owner.node()) != Winner::UnpausedHost;
+        let may_conflict = !self.is_fenced() && self.partitions.was_split_from(&new_owner.node());
         let is_planned_move = self.permit.may_begin() && !may_conflict;
 
         slots.retain(|&slot| {
             if accepts_busy_keys && is_planned_move && self.slots.is_assigned_to(slot, new_owner) {
                 self.leave_busy_keys_behind(slot, now);
             }
-            if !self.slots.may_release(slot, new_owner) {
-                return false;
-            }
-            if !accepts_busy_keys && self.busy_keys.has_any_in(slot) {
-                return false;
-            }
-            if needs_export { self.export_states(slot) } else { true }
+            self.slots.may_release(slot, new_owner) && (accepts_busy_keys || !self.busy_keys.has_any_in(slot))
         });
         slots
     }

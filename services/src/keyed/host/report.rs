@@ -2,27 +2,17 @@
 
 use std::fmt::Display;
 
-use actix_memberlist::{MemberState, NodeId};
+use actix_memberlist::MemberState;
 
 use super::{Host, PlacementSource};
 use crate::keyed::clock;
 use crate::keyed::handoff::partitions::Split;
 use crate::keyed::handoff::slot::Phase;
+use crate::keyed::reporting::loss::Loss;
 use crate::keyed::reporting::stats::KeyedStats;
 use crate::placement::offers::Hosts;
 
 impl Host {
-    /// Returns the number of actor states that would be lost if this host crashed, except those in its store of
-    /// kept states.
-    pub(super) fn held_states(&self) -> usize {
-        if !self.settings.state_types.has_state() {
-            return 0;
-        }
-
-        let uncollected = if self.keeps_state() { 0 } else { self.busy_keys.stragglers.uncollected() };
-        self.keys.actors_with_state() + self.slots.held_states() + uncollected
-    }
-
     /// Returns whether this host is included in the placement and has finished taking over all of its slots
     /// from their previous owners.
     pub(super) fn has_its_slots(&self) -> bool {
@@ -39,20 +29,23 @@ impl Host {
     /// Reports the actor states that were lost since the last call, and updates the host's statistics and
     /// metrics.
     pub(super) fn publish_stats(&mut self) {
-        let held_states = self.held_states();
         let is_standing_by = self.is_standing_by();
         let is_held_back = self.may_be_unable_to_read_states() || !self.paths.are_all_open();
         let is_ready = (is_standing_by || self.has_its_slots()) && !is_held_back;
-        let cannot_read_states = self.backups.as_ref().is_some_and(|backups| backups.sampling.has_failed());
+        let cannot_read_states = self.refuses_handed_states
+            || self.backups.as_ref().is_some_and(|backups| backups.sampling.has_failed());
 
         // The census counts the states in the store of `keep_state`.
         let census = self.shared_store().map_or_default(|shared_store| shared_store.lock().census());
+        let percent_full = self.shared_store().map_or(0, |shared_store| shared_store.lock().percent_full());
         let maybe_lost_slots =
             self.shared_store().map_or(0, |shared_store| shared_store.lock().maybe_lost_slots(clock::now()));
 
         self.keys.shared.notices.report(&mut self.reporter.borrow_mut());
         self.report_evictions();
-        self.report_losses_in_slots();
+        let dropped_keys = std::mem::take(&mut self.slots.dropped_keys);
+        let details = || "actors without a state were not restarted".into();
+        self.reporter.borrow_mut().count_lost(Loss::NoSuccessor, dropped_keys, details);
 
         let newly_overdue = self.keys.load.overdue.take();
         let newly_refused = self.keys.load.refused.take();
@@ -63,10 +56,11 @@ impl Host {
             // A key can have both an actor and a kept state, so a sum would count it twice.
             keys: self.keys.len().max(census.owned),
             requests: self.keys.load.requests.load(),
-            states: held_states + census.alone,
+            states: self.keys.shared.unsaved_actors.load() + census.alone,
             unprotected_states: census.unprotected,
             backups: census.backups,
             state_bytes: census.bytes,
+            percent_full,
             maybe_lost_slots,
             is_ready,
             is_standing_by,
@@ -97,24 +91,10 @@ impl Host {
         }
     }
 
-    fn report_losses_in_slots(&mut self) {
-        let mut reporter = self.reporter.borrow_mut();
-        for slot in self.slots.unless_settled_mut().iter_mut().filter(|slot| !slot.losses.is_empty()) {
-            let details = || match &slot.owner {
-                Some(owner) => format!("their owner is {}", owner.node()),
-                None => String::new(),
-            };
-            for (loss, states) in slot.losses.drain(..) {
-                reporter.count_lost(loss, states, details);
-            }
-        }
-    }
-
-    /// Logs and counts the hosts whose nodes have died or restarted since the `previous` list of hosts. Without
-    /// backups, such a host has lost its actor states, but cannot report that loss itself. Also records each of them
-    /// as a sign of a possible partition.
+    /// Logs and counts the hosts whose nodes have died or restarted since the `previous` list of hosts. Also records
+    /// each of them as a sign of a possible partition.
     pub(super) fn report_lost_hosts(&mut self, previous: &Hosts) {
-        if !self.settings.state_types.has_state() {
+        if !self.keeps_state() {
             return;
         }
         let Some(node) = self.registry.node.upgrade() else { return };
@@ -134,19 +114,9 @@ impl Host {
                 // The node may only be on the other side of a partition.
                 let split = Split::of(&node, &previous.offers);
                 self.partitions.record_loss(id.clone(), split, clock::now());
-                self.report_lost_host(&id, previous);
+                self.reporter.borrow_mut().stats.lost_hosts += 1;
+                self.warn("a host of keyed actors failed, so its keys continue from their backups", &id);
             }
-        }
-    }
-
-    fn report_lost_host(&self, id: &NodeId, previous: &Hosts) {
-        self.reporter.borrow_mut().stats.lost_hosts += 1;
-
-        let had_store = !previous.without_store.iter().any(|host| host.node() == *id);
-        if self.keeps_state() && had_store {
-            self.warn("a host of keyed actors failed, so its keys continue from their backups", id);
-        } else {
-            self.warn("a host of keyed actors failed, so its keys start without their states", id);
         }
     }
 
@@ -168,6 +138,7 @@ impl Host {
             unprotected_states: 0,
             backups: 0,
             state_bytes: 0,
+            percent_full: 0,
             maybe_lost_slots: 0,
             is_ready: false,
             is_standing_by: false,

@@ -126,7 +126,7 @@ fn start_store(
     settings: &HostSettings,
     max_bytes: usize,
 ) -> Result<StoreServer, ServicesError> {
-    let lifetime = settings.limits.lifetime();
+    let lifetime = settings.limits.lifetime;
     let budget = Budget {
         max_keys: settings.max_keys,
         max_bytes,

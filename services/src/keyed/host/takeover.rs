@@ -1,8 +1,4 @@
-//! Recovers the states of a slot from the stores before the slot opens. Also exchanges states with hosts that
-//! have no store, because they use `hand_over`.
-//!
-//! In a recovery, the new owner merges the copies of the other stores. To *export* a slot is to move its recovered
-//! states from the store into the slot's handoff, for a new owner without a store.
+//! Recovers the states of a slot before the slot opens, by merging the copies of all stores.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -15,11 +11,8 @@ use crate::keyed::backups::Backups;
 use crate::keyed::backups::history::writer_id;
 use crate::keyed::backups::messages::{Claim, SlotClaim};
 use crate::keyed::backups::recovery::{KnownStores, Progress};
-use crate::keyed::backups::store::Store;
 use crate::keyed::backups::takeovers::ClaimResponse;
-use crate::keyed::clock;
-use crate::keyed::handoff::slot::{Phase, STATE_RETENTION};
-use crate::keyed::handoff::slots::Slots;
+use crate::keyed::handoff::slot::STATE_RETENTION;
 use crate::keyed::reporting::loss::Loss;
 use crate::keyed::reporting::reporter::Reporter;
 use crate::placement::hashing::{HostId, SLOTS, Slot};
@@ -39,19 +32,19 @@ impl Host {
         self.send_claims(node, claims, ctx);
     }
 
-    /// Returns the slots that are ready to open, or that must be exported. Cancels the recoveries of all other slots.
+    /// Returns the slots that are ready to open. Cancels the recoveries of all other slots.
     fn slots_to_recover(&mut self, now: Instant) -> BTreeSet<Slot> {
         let mut slots = BTreeSet::from_iter(self.slots.take_recoverable());
+        // A new host saves no state until it knows that it will not have to give its slots back.
+        let is_on_trial = !self.reporter.borrow().was_ready && self.has_peer_without_store();
+        if is_on_trial && self.slots.awaits_releases() {
+            slots.clear();
+        }
+
         let Some(Backups { replication, takeovers, .. }) = &mut self.backups else { return slots };
         if slots.is_empty() && !takeovers.are_in_progress() {
             return slots;
         }
-
-        // An export is needed only until the slot has been released, or has returned to this host.
-        takeovers
-            .exports
-            .retain(|slot| self.slots.phase(*slot) == Phase::Elsewhere && self.slots.has_custody(*slot));
-        slots.extend(&takeovers.exports);
 
         // No slot is recovered while it could not get the backup that it needs.
         if !replication.can_back_up() {
@@ -84,14 +77,8 @@ impl Host {
                         claims.entry(store_id).or_default().push(claim);
                     }
                 }
-                Progress::Done { mut conflicts, has_copy, is_lost } => {
-                    let is_export = takeovers.exports.remove(&slot);
-                    if is_export {
-                        // The slot's new owner can now repeat its release request.
-                        self.handoffs.notify_waiting_hosts();
-                    } else {
-                        conflicts += open_recovered(&mut self.slots, &mut store, slot, has_copy, now);
-                    }
+                Progress::Done { conflicts, is_lost } => {
+                    self.slots.open(slot);
                     report_recovery(&mut self.reporter.borrow_mut(), conflicts, is_lost);
                 }
             }
@@ -116,29 +103,8 @@ impl Host {
         self.timer.advance_soon();
     }
 
-    /// Moves the states of a slot from the store into the handoff, for a new owner without a store. Returns
-    /// `false` if the slot cannot be released yet, because its states must be recovered first.
-    pub(super) fn export_states(&mut self, slot: Slot) -> bool {
-        // Without a store or without custody, there is nothing to export.
-        let Some(backups) = &mut self.backups else { return true };
-        if !self.slots.has_custody(slot) {
-            return true;
-        }
-
-        let mut store = backups.server.store.lock();
-        let is_recovered = store.owns(slot);
-        if is_recovered {
-            for (key, state) in store.export(slot, clock::now()) {
-                self.slots.state_mut(slot).keep_state(key, state);
-            }
-        } else {
-            // `recover_slots` recovers the slot, and then notifies the new owner.
-            backups.takeovers.exports.insert(slot);
-        }
-        drop(store);
-
-        self.timer.advance_soon();
-        is_recovered
+    pub(super) fn has_peer_without_store(&self) -> bool {
+        self.hosts.without_store.iter().any(|host| *host != self.slots.local_host)
     }
 
     pub(super) fn has_owner_without_store(&self, slot: Slot) -> bool {
@@ -154,20 +120,10 @@ impl Host {
         }
 
         let Some(Backups { server, takeovers, .. }) = &mut self.backups else { return };
-        let states = takeovers.discard_orphans(&server.store, &orphans, STATE_RETENTION, now);
+        let states = takeovers.discard_orphans(&server.store, &orphans, &self.hosts, STATE_RETENTION, now);
         let details = || "their new owner does not use `keep_state`".into();
         self.reporter.borrow_mut().count_lost(Loss::NoSuccessor, states, details);
     }
-}
-
-/// Opens a recovered slot, and adds the states of its handoff. Returns the number of states that those replace.
-fn open_recovered(slots: &mut Slots, store: &mut Store, slot: Slot, has_copy: bool, now: Instant) -> usize {
-    // States without custody are what an earlier owner had, so a store's copy is newer.
-    let is_handoff_newest = slots.has_custody(slot) || !has_copy;
-    slots.open(slot, now);
-
-    let handed_states = slots.state_mut(slot).take_states();
-    if is_handoff_newest { store.import(slot, handed_states, now) } else { 0 }
 }
 
 fn report_recovery(reporter: &mut Reporter, conflicts: usize, is_lost: bool) {

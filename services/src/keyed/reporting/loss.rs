@@ -4,14 +4,8 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Loss {
     NoSuccessor,
-    SlowActor,
     Incompatible,
-    Unencodable,
-    TooLarge,
-    Panic,
-    FailedStart,
     Conflict,
-    LostLease,
     HostStopped,
     /// The count is an upper bound, because the unsaved requests may have changed nothing.
     Unsaved,
@@ -20,16 +14,10 @@ pub(crate) enum Loss {
 }
 
 impl Loss {
-    pub(crate) const ALL: [Self; 12] = [
+    pub(crate) const ALL: [Self; 6] = [
         Self::NoSuccessor,
-        Self::SlowActor,
         Self::Incompatible,
-        Self::Unencodable,
-        Self::TooLarge,
-        Self::Panic,
-        Self::FailedStart,
         Self::Conflict,
-        Self::LostLease,
         Self::HostStopped,
         Self::Unsaved,
         Self::Unconfirmed,
@@ -39,14 +27,8 @@ impl Loss {
     pub(crate) fn label(self) -> &'static str {
         match self {
             Self::NoSuccessor => "no_successor",
-            Self::SlowActor => "slow_actor",
             Self::Incompatible => "incompatible",
-            Self::Unencodable => "unencodable",
-            Self::TooLarge => "too_large",
-            Self::Panic => "panic",
-            Self::FailedStart => "failed_start",
             Self::Conflict => "conflict",
-            Self::LostLease => "lost_lease",
             Self::HostStopped => "host_stopped",
             Self::Unsaved => "unsaved",
             Self::Unconfirmed => "unconfirmed",
@@ -59,18 +41,7 @@ impl Loss {
             Self::NoSuccessor => {
                 "no successor fetched them in time; start the new replica first, or allow a longer leave"
             }
-            Self::SlowActor => {
-                "their actors did not stop in time; allow a longer leave, `stop_within` or lease"
-            }
-            Self::Incompatible => {
-                "this release cannot read them; add `migrate_from`, and use `Json` for types that change"
-            }
-            Self::Unencodable => {
-                "they cannot be encoded; change the type of `hand_over`, or wrap it in `Json`"
-            }
-            Self::TooLarge => "the states of one slot must fit into 4 MiB and into `max_message_size`",
-            Self::Panic => "their actors panicked",
-            Self::FailedStart => "their actors could not be resumed within the idle timeout",
+            Self::Incompatible => "their previous owner still used `hand_over`",
             Self::Conflict => "another host had the same keys, so they may be outdated",
             Self::Unsaved => {
                 "with `back_up_every`, at most this many have lost the changes since their last save"
@@ -78,11 +49,7 @@ impl Loss {
             Self::Unconfirmed => {
                 "no staying host has confirmed a copy, so at most this many are gone; allow a longer leave"
             }
-            Self::LostLease => "the lease expired",
-            Self::HostStopped => {
-                "the host stopped without a handoff, after a panic, a hung thread or a shutdown \
-                    without `leave`"
-            }
+            Self::HostStopped => "the node shut down without `leave`",
         }
     }
 }

@@ -54,7 +54,7 @@ impl Notices {
                 Notice::UnsavedStop => "a keyed actor may have lost its last change",
                 Notice::UnreadableState => "this release cannot read some kept states",
                 Notice::UnreadableRequest => "cannot decode a request to a keyed actor",
-                Notice::ErasedFields => "a change has erased fields that this release does not know",
+                Notice::ErasedFields => "a change of a kept state was refused",
                 Notice::UnstableText => {
                     "an unchanged keyed actor is saved as another text each time, so reads count as changes"
                 }

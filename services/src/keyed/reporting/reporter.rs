@@ -1,14 +1,12 @@
 //! Publishes the statistics, metrics and warnings of one host of keyed actors.
 
 use std::fmt::Display;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use actix_memberlist::internal::{LogLimiter, SortedMap, keyed_metrics, lock, stops_alone};
 use actix_memberlist::metrics::KeyedMetrics;
-use actix_memberlist::{Cluster, WeakCluster};
+use actix_memberlist::{Cluster, NodeId, WeakCluster};
 
 use super::loss::Loss;
 use super::stats::{KeyedStats, SharedStats};
@@ -36,9 +34,6 @@ pub(crate) struct Reporter {
     pub(crate) was_ready: bool,
     pub(crate) published: SharedStats,
     metrics: Arc<Mutex<KeyedMetrics>>,
-    /// The number of actor states that a hung host still holds, although the watchdog has already reported
-    /// them as lost. Used to avoid counting them twice.
-    written_off: Arc<AtomicU64>,
     cluster: WeakCluster,
     node_name: Box<str>,
     /// The name of the keyed actors.
@@ -58,7 +53,6 @@ impl Reporter {
             cluster: node.downgrade(),
             node_name: node.view().local().name().into(),
             name: name.into(),
-            written_off: Arc::default(),
             warnings: LogLimiter::new(1, WARNING_INTERVAL),
             unlogged_losses: SortedMap::new(),
             next_loss_log: clock::now(),
@@ -106,11 +100,7 @@ impl Reporter {
 
         let count = states as u64;
         self.stats.dropped_states += count;
-
-        // If the host has hung, the watchdog has already added its states to the metric.
-        let counted_by_watchdog = self.written_off.load(Relaxed).min(count);
-        self.written_off.fetch_sub(counted_by_watchdog, Relaxed);
-        *self.metrics().lost_states.entry(loss.label()).or_default() += count - counted_by_watchdog;
+        *self.metrics().lost_states.entry(loss.label()).or_default() += count;
 
         let unlogged = self
             .unlogged_losses
@@ -119,34 +109,12 @@ impl Reporter {
         unlogged.states += states;
     }
 
-    /// Returns a callback for the watchdog to call if the host's thread hangs. The callback reports all of
-    /// the host's actor states as lost, because the hung host cannot do so itself. It returns the number of
-    /// lost states.
-    pub(crate) fn write_off_callback(&self) -> impl Fn() -> u64 + Send + use<> {
-        // Each new host gets a callback, and what was written off for its predecessor no longer applies.
-        self.written_off.store(0, Relaxed);
-
-        let published = self.published.clone();
-        let metrics = self.metrics.clone();
-        let written_off = self.written_off.clone();
-        move || {
-            let states = std::mem::take(&mut published.lock().states) as u64;
-            written_off.store(states, Relaxed);
-
-            let mut metrics = lock(&metrics);
-            metrics.states = metrics.states.saturating_sub(states);
-            *metrics.lost_states.entry(Loss::HostStopped.label()).or_default() += states;
-            states
-        }
-    }
-
-    /// Counts the handed-off states that their new host, the `successor`, could not read.
-    pub(crate) fn count_refused_by(&mut self, successor: &str, states: u32) {
-        self.metrics().refused_states += u64::from(states);
-        self.warn(
-            "a successor cannot read the states of keyed actors",
-            &format_args!("see the log of {successor}"),
-        );
+    /// Counts the states of `hand_over` that this host has left with `peer`.
+    pub(crate) fn count_refused(&mut self, peer: &NodeId, states: usize) {
+        self.metrics().refused_states += states as u64;
+        let advice = "this replica stays unready, because a peer still uses `hand_over`; switch the previous release \
+            to `keep_state` first, or set MEMBERLIST_ACCEPT_UNREADABLE_STATES=true to drop the states";
+        self.warn(advice, peer);
     }
 
     pub(crate) fn log_losses(&mut self) {
@@ -201,6 +169,7 @@ impl Reporter {
         add_change(&mut metrics.unprotected_states, |stats| stats.unprotected_states as u64);
         add_change(&mut metrics.backups, |stats| stats.backups as u64);
         add_change(&mut metrics.state_bytes, |stats| stats.state_bytes as u64);
+        add_change(&mut metrics.percent_full, |stats| stats.percent_full as u64);
         add_change(&mut metrics.maybe_lost_slots, |stats| stats.maybe_lost_slots as u64);
 
         let mut add_events =

@@ -38,14 +38,12 @@ pub struct KeyedStats {
     pub register_errors: u64,
     /// The number of times that this node lost its lease.
     pub lost_leases: u64,
-    /// The number of actor states that would be lost if this node crashed. With `hand_over`, these are all
-    /// states. With `keep_state`, they are the changed states for which no other host can hold a backup, and the
-    /// states that wait for the next save of `back_up_every`.
+    /// The number of kept states that would be lost if this node crashed: the changed states for which no other host
+    /// can hold a backup, and the states that wait for the next save of `back_up_every`.
     pub states: usize,
     /// The number of requests that were still being handled after their deadline.
     pub overdue_requests: u64,
-    /// The number of other hosts whose nodes died or restarted without a handoff. Counted only if the actors
-    /// have state to hand off. With `hand_over`, the states lost with those hosts are not included in any counter.
+    /// The number of other hosts whose nodes died or restarted without a handoff. Counted only with `keep_state`.
     pub lost_hosts: u64,
     /// The number of times that this host was restarted because it panicked or its thread hung.
     pub restarts: u64,
@@ -55,7 +53,7 @@ pub struct KeyedStats {
     /// Whether this node could host keys, but leaves them to its peers because it is starting, drained or
     /// shutting down.
     pub is_standing_by: bool,
-    /// Whether this host is new, and cannot read most of the states that it has sampled from its peers.
+    /// Whether this host is new, and cannot read most of the states that it has sampled or received from its peers.
     pub cannot_read_states: bool,
     /// The number of states that this node owns with `keep_state`, and that have no backup.
     pub unprotected_states: usize,
@@ -63,6 +61,9 @@ pub struct KeyedStats {
     pub backups: usize,
     /// The size of all states that `keep_state` has saved on this node, including backups, in bytes.
     pub state_bytes: usize,
+    /// The share of `max_keys` or `max_state_bytes` that the changed states and their backups use on this node,
+    /// whichever is higher. New keys are refused at 100.
+    pub percent_full: usize,
     /// The number of times that a new key was refused, because the host had reached a limit.
     pub refused_keys: u64,
     /// The number of actors that were dropped because their state could not be saved.
@@ -78,7 +79,7 @@ pub struct KeyedStats {
     pub unsaved_stops: u64,
     /// The number of times that a state could not be read, at the start of an actor or in a sample from a peer.
     pub unreadable_states: u64,
-    /// The number of kept states that lost fields in a change, because this release does not know those fields.
+    /// The number of changes that were refused, because they would have erased fields that this release does not know.
     pub erased_fields: u64,
 }
 

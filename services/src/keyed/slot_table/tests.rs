@@ -20,7 +20,7 @@ pub(super) fn count_access() {
     ACCESSES.set(ACCESSES.get() + 1);
 }
 
-#[derive(Clone, Message, Serialize, Deserialize)]
+#[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "()")]
 struct Counter(u32);
 
@@ -67,11 +67,8 @@ fn by_view(services: &Services) -> KeyedBuilder<Counter> {
 
 #[test]
 #[ignore = "slow without optimization; .ci/run quick runs it"]
-fn idle_hosts_with_actors_and_handed_over_states_access_no_slot() {
-    let build = |services: &_| {
-        by_view(services).hand_over(|counter| counter.clone(), |counter, state| *counter = state)
-    };
-    assert_eq!(idle_accesses(3, build), 0);
+fn idle_hosts_with_resumed_actors_access_no_slot() {
+    assert_eq!(idle_accesses(3, |services| by_view(services).resume_after_move()), 0);
 }
 
 #[test]

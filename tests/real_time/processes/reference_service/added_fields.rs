@@ -157,11 +157,10 @@ fn roll_out_and_back(mut deployment: Deployment, framework: &'static str) {
         last
     });
 
-    for (mut shopper, points) in [(reader, 1), (writer, 0)] {
+    for mut shopper in [reader, writer] {
         shopper.visit_all(&addr, None);
-        assert_eq!(shopper.carts.map(|cart| cart.points), [points; USERS]);
+        assert_eq!(shopper.carts.map(|cart| cart.points), [1; USERS]);
     }
-    assert!(!deployment.log_lines_with("erased fields that this release does not know: points").is_empty());
     let warnings = deployment.log_lines_with(MOVED_TYPE);
     let names_both_types = |line: &String| line.contains("first::Visit") && line.contains("second::Visit");
     assert!(warnings.iter().any(names_both_types), "{warnings:?}");

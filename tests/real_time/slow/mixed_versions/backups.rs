@@ -7,7 +7,7 @@ use super::replicas::{Replicas, Version};
 #[test]
 #[ignore = "requires the released programs, which tests/released/run builds"]
 fn each_version_recovers_states_from_the_backups_of_the_other() {
-    let mut bank = Bank::start(Replicas::default().with_json_state());
+    let mut bank = Bank::start(Replicas::default());
     bank.replace(0, Version::Current);
     bank.replicas.leave(2);
     bank.check();

@@ -56,7 +56,7 @@ impl Bank {
     pub fn check(&mut self) {
         self.replicas.wait_for_slots();
         for number in self.replicas.running() {
-            self.deposit_through(number);
+            assert_eq!(self.deposit(number), self.names());
             self.check_refusals_to(number);
         }
         self.check_job();
@@ -68,8 +68,8 @@ impl Bank {
     }
 
     /// Deposits into every account through one replica. The balances are correct only if all replicas agree
-    /// on the placement and every handoff preserved the state.
-    fn deposit_through(&mut self, number: usize) {
+    /// on the placement and every move has preserved the state. Returns the hosts of the accounts.
+    pub fn deposit(&mut self, number: usize) -> BTreeSet<String> {
         self.balance += 1;
         let receipts = self.replicas.call(number, json!({ "command": "deposit", "accounts": ACCOUNTS }));
         let receipts = receipts.as_array().unwrap();
@@ -79,8 +79,7 @@ impl Bank {
             assert!(receipt["term"].as_u64() >= *term, "the term was {term:?} before {receipt}");
             *term = receipt["term"].as_u64();
         }
-        let hosts = receipts.iter().map(|receipt| receipt["host"].as_str().unwrap().to_owned());
-        assert_eq!(hosts.collect::<BTreeSet<_>>(), self.names());
+        receipts.iter().map(|receipt| receipt["host"].as_str().unwrap().to_owned()).collect()
     }
 
     fn check_refusals_to(&mut self, number: usize) {
@@ -102,11 +101,23 @@ impl Bank {
 
 #[test]
 #[ignore = "requires the released programs, which tests/released/run builds"]
-fn keyed_actors_and_a_job_survive_a_rolling_upgrade_and_a_rollback() {
-    let mut bank = Bank::start(Replicas::default());
+fn actors_without_a_state_resume_after_an_upgrade_and_a_rollback() {
+    let mut replicas = Replicas::default();
+    replicas.state = Some("resume");
+    for number in REPLICAS {
+        replicas.start(number, Version::Released);
+    }
+    replicas.wait_for_slots();
+    replicas.call(0, json!({ "command": "deposit", "accounts": ACCOUNTS }));
+
     for version in [Version::Current, Version::Released] {
         for number in REPLICAS {
-            bank.replace(number, version);
+            replicas.leave(number);
+            replicas.start(number, version);
+            replicas.wait_for_slots();
+            replicas.wait_until("each account has its actor", "account_stats", |all| {
+                all.iter().filter_map(|stats| stats["keys"].as_u64()).sum::<u64>() == ACCOUNTS as u64
+            });
         }
     }
 }

@@ -30,7 +30,8 @@ pub struct Replicas {
     running: BTreeMap<usize, Version>,
     /// The directory for the Raft files, if the replicas are voters.
     raft_dir: Option<Directory>,
-    has_json_state: bool,
+    /// The option `--state` of the next replicas. By default, they use `keep_state`.
+    pub state: Option<&'static str>,
 }
 
 impl Replicas {
@@ -38,11 +39,6 @@ impl Replicas {
     /// job.
     pub fn with_voters() -> Self {
         Self { raft_dir: Some(Directory::new()), ..Self::default() }
-    }
-
-    /// Makes the replicas keep their accounts with `keep_state` instead of `hand_over`.
-    pub fn with_json_state(self) -> Self {
-        Self { has_json_state: true, ..self }
     }
 
     pub fn running(&self) -> Vec<usize> {
@@ -63,8 +59,8 @@ impl Replicas {
         if let Some(dir) = &raft_dir {
             options.extend(["--voters", &voters, "--raft-dir", dir.to_str().unwrap()]);
         }
-        if self.has_json_state {
-            options.extend(["--state", "json"]);
+        if let Some(state) = self.state {
+            options.extend(["--state", state]);
         }
 
         self.agents.start(number, &program, seed, &options);

@@ -61,22 +61,6 @@ fn longest_lifetime_applies_until_its_last_host_has_left() {
 }
 
 #[test]
-fn one_warning_names_the_default_timeout_unless_the_application_has_set_one() {
-    Log::during(|log| {
-        TestCluster::run(1, async |cluster| {
-            let warnings = || log.with("default idle timeout");
-            cluster.start(1, app_with(&None, |counters| counters.keep_state().idle(secs(600)))).await;
-            cluster.start(1, app_with(&None, |counters| counters.keep_state().keep_for(HOUR))).await;
-            assert_eq!(warnings().len(), 0);
-
-            start_counted(&cluster, 1, app(&None)).await;
-            assert_eq!(warnings().len(), 1);
-            assert!(warnings()[0].fields.contains("600s"));
-        })
-    });
-}
-
-#[test]
 fn keep_for_requires_a_kept_state() {
     TestCluster::run(1, async |cluster| {
         cluster.start(1, async |node| Services::start(&node).await.unwrap()).await;

@@ -63,26 +63,31 @@ fn release_with_a_lower_limit_takes_over_all_existing_keys() {
 }
 
 #[test]
-fn crowded_host_unloads_quiet_actors_but_not_those_with_timers() {
-    const MANY: usize = 4_000;
+fn crowded_host_stops_no_actor_before_its_idle_timeout() {
+    const MANY: usize = 2_500;
     TestCluster::run(1, async |cluster| {
-        cluster.start(1, app(&None)).await;
-        let counters = cluster.app::<Keyed>(0);
-        let add_to_all = async |expected| {
-            for first in (0..MANY).step_by(500) {
-                let ask = |key: usize| counters.at(&key.to_string()).ask(&Step::Add(1), secs(30));
-                assert_eq!(join_all((first..first + 500).map(ask)).await, vec![Ok(expected); 500]);
-            }
-        };
-        add_to_all(1).await;
-        counters.at("timer").ask(&Step::AddLater(secs(5)), secs(5)).await.unwrap();
-        sleep(secs(6)).await;
-        assert_eq!(counters.at("timer").ask(&READ, secs(5)).await, Ok(1));
-        add_to_all(2).await;
-        sleep(ms(300)).await;
-        let restarts = counters.stats().unwrap().started as usize - MANY - 1;
-        assert!((1_900..=2_100).contains(&restarts), "{restarts}");
+        cluster.start(1, app_with(&None, |counters| counters.keep_state_with(|_| (), |_, ()| {}))).await;
+        for (pause, expected) in [(599, 1), (601, 2), (0, 1)] {
+            assert_eq!(try_all(&cluster.app(0), MANY, Step::Add(1)).await, vec![Ok(expected); MANY]);
+            sleep(secs(pause)).await;
+        }
     });
+}
+
+#[test]
+fn fullness_counts_the_changed_states_and_their_backups_against_the_tighter_limit() {
+    let limits: [(Configure, usize); 2] = [
+        (|counters| counters.keep_state().max_keys(125), 80),
+        (|counters| counters.keep_state().max_keys(1000).max_state_bytes(KEYS * 204), 50),
+    ];
+    for (configure, percent) in limits {
+        TestCluster::run(1, async |cluster| {
+            start_counted(&cluster, 2, app_with(&None, configure)).await;
+            try_all(&cluster.app(0), KEYS + 20, READ).await;
+            sleep(secs(1)).await;
+            assert_eq!(cluster.node(1).metrics().keyed["counter"].percent_full, percent as u64);
+        });
+    }
 }
 
 #[test]

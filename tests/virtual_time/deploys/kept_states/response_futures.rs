@@ -14,8 +14,6 @@ use super::*;
 enum Add {
     Now,
     After(Duration),
-    /// Responds immediately, and adds in a task.
-    InTask(Duration),
     AndStop,
     AndSaveAndStop,
 }
@@ -33,7 +31,7 @@ impl Handler<Add> for Tally {
     fn handle(&mut self, add: Add, ctx: &mut Context<Self>) -> Self::Result {
         let count = self.0.clone();
         let addition = async move {
-            if let Add::After(delay) | Add::InTask(delay) = add {
+            if let Add::After(delay) = add {
                 sleep(delay).await;
             }
             count.set(count.get() + 1);
@@ -42,12 +40,6 @@ impl Handler<Add> for Tally {
 
         match add {
             Add::Now | Add::After(_) => {}
-            Add::InTask(_) => {
-                return Box::pin(async {
-                    spawn(addition);
-                    0
-                });
-            }
             Add::AndStop => ctx.stop(),
             Add::AndSaveAndStop => ctx.save_and_stop(),
         }
@@ -88,28 +80,4 @@ fn change_after_a_plain_stop_is_not_acknowledged() {
 #[test]
 fn change_after_save_and_stop_is_saved() {
     assert_eq!(add_during(Add::AndSaveAndStop), (Ok(2), 3, 0));
-}
-
-#[test]
-fn crowded_host_unloads_an_actor_once_its_handlers_and_their_tasks_have_ended() {
-    TestCluster::run(1, async |cluster| {
-        cluster.start(1, tallies).await;
-        let tallies = cluster.app::<Keyed>(0);
-        for first in (0..2000).step_by(500) {
-            join_all((first..first + 500).map(|key| tallies.at(&key.to_string()).ask(&Add::Now, secs(5))))
-                .await;
-        }
-
-        for add in [Add::After(ms(2)), Add::After(secs(5)), Add::InTask(secs(5))] {
-            sleep(secs(3)).await;
-            let started = tallies.stats().unwrap().started;
-            let tally = tallies.at(&format!("{add:?}"));
-            tally.ask(&add, secs(10)).await.unwrap();
-
-            sleep(secs(8)).await;
-            assert_eq!(tally.ask(&Add::Now, secs(5)).await, Ok(2), "{add:?}");
-            sleep(ms(300)).await;
-            assert_eq!(tallies.stats().unwrap().started - started, 2, "{add:?}");
-        }
-    });
 }

@@ -183,12 +183,8 @@ pub(super) fn owner(cluster: &TestCluster) -> usize {
 
 #[test]
 fn failed_start_deletes_no_state() {
-    let releases: [Options; 4] = [
-        KeyedBuilder::keep_state,
-        |auctions| auctions.keep_state().resume_after_move(),
-        |auctions| auctions.hand_over(std::mem::take, |auction, saved| *auction = saved),
-        KEPT,
-    ];
+    let releases: [Options; 3] =
+        [KeyedBuilder::keep_state, |auctions| auctions.keep_state().resume_after_move(), KEPT];
     for options in releases {
         TestCluster::run(1, async |cluster| {
             cluster.start(2, auctions(options)).await;

@@ -166,22 +166,6 @@ fn unreadable_state_names_its_field_and_can_be_deleted_while_users_retry() {
 }
 
 #[test]
-fn change_that_erases_an_unknown_field_is_counted_and_logged() {
-    Log::during(|log| {
-        TestCluster::run(1, async |cluster| {
-            start_counted(&cluster, 2, app(&None)).await;
-            cluster.deploy(&Deploy::default(), app_with(&None, OLDER)).await;
-            for (step, erased) in [(READ, 0), (Step::Add(1), KEYS), (Step::Add(1), KEYS)] {
-                all(&cluster, 0, step).await;
-                sleep(secs(1)).await;
-                assert_eq!(total(&cluster, |stats| stats.erased_fields as usize), erased);
-            }
-            assert!(log.with("erased fields")[0].text.ends_with(": by_pair"));
-        })
-    });
-}
-
-#[test]
 fn migration_is_saved_by_a_read() {
     TestCluster::run(1, async |cluster| {
         start_counted(

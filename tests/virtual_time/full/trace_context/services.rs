@@ -74,7 +74,7 @@ impl Handler<Stall> for Cart {
 fn host_carts(services: &Services) -> Keyed {
     let carts = services.keyed("cart", async |_| Ok(Cart::default()));
     let carts = carts.handles::<AddItem>().handles::<Stall>();
-    carts.hand_over(std::mem::take, |cart, saved: Cart| *cart = saved).start().unwrap()
+    carts.keep_state().start().unwrap()
 }
 
 /// Returns a key whose actor runs on `node`.

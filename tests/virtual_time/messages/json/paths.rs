@@ -168,14 +168,16 @@ async fn short_long_and_retained_topic_messages_gain_a_field(cluster: TestCluste
 }
 
 #[cluster_test]
-async fn handed_over_state_gains_a_field_and_can_be_migrated(cluster: TestCluster) {
+async fn kept_state_gains_a_field_and_can_be_migrated(cluster: TestCluster) {
     let release = |number: u8| {
         async move |node: Cluster| {
             let services = Services::start(&node).await.unwrap();
             let lots = services.keyed("lot", async |_| Ok(Lot::default())).handles::<Bid>();
             let lots = match number {
-                1 => lots.hand_over(|lot| OldLot { price: lot.price }, |lot, old| lot.price = old.price),
-                2 => lots.hand_over(std::mem::take, |lot, saved| *lot = saved),
+                1 => lots
+                    .keep_state_with(|lot| OldLot { price: lot.price }, |lot, old| lot.price = old.price)
+                    .state_kind(Lot::KIND),
+                2 => lots.keep_state().state_kind(Lot::KIND),
                 _ => lots.keep_state().migrate_from(|old: OldLot| lot(old.price, "migrated, ")),
             };
             lots.start().unwrap()

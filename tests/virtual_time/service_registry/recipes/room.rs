@@ -78,8 +78,6 @@ impl Rooms {
             .handles::<Post>()
             .handles::<LinesFrom>()
             .keep_state()
-            .keep_for(Duration::from_secs(7 * 24 * 3600))
-            .with_readiness_check()
             .start()?;
         Ok(Self { services, actors })
     }

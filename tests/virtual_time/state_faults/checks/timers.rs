@@ -53,7 +53,7 @@ impl Evidence<'_> {
         let is_due = reminder.finished() + delay + secs(1) < audit.began;
         let ends_timers =
             |request: &&Request| request.action == Action::Cancel || request.action.ends_actor();
-        let is_running = self.plan.resumes_after_move && !matches!(self.fault, Fault::FailingStarts(_));
+        let is_running = !matches!(self.fault, Fault::FailingStarts(_));
         is_due && is_running && shows(audit, reminder) && !history.iter().any(ends_timers)
     }
 

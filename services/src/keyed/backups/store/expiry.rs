@@ -8,12 +8,14 @@ use actix_memberlist::internal::let_waiters_lock;
 
 use super::{SharedStore, Store, StoredSlot};
 use crate::keyed::backups::copy::Entry;
-use crate::keyed::saved_state::MIN_EXPIRY_INTERVAL;
 use crate::placement::hashing::{SLOTS, Slot};
 use crate::placement::stores::ListedStore;
 
 /// The number of states that are checked for expiry before the node's thread may use the store.
 const MAX_CHECKED_PER_LOCK: usize = 8192;
+
+/// The minimum time between two scans of one slot.
+const MIN_EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum number of scans of one slot within one lifetime.
 const MAX_SCANS_PER_LIFETIME: u32 = 256;

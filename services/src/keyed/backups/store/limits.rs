@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::{Budget, Store};
 use crate::keyed::backups::copy::{Activity, Entry, Volume};
-use crate::keyed::saved_state::HandedState;
+use crate::keyed::saved_state::SavedState;
 use crate::placement::hashing::{SLOTS, Slot};
 
 /// The number of states that one new key may evict. A store that is far above its limit shrinks in such steps.
@@ -19,9 +19,7 @@ pub(crate) enum Rejection {
     Replaced,
     #[error("state too large: {bytes} bytes (max {max} in its slot); keep large data outside the actor")]
     TooLarge { bytes: usize, max: usize },
-    #[error(
-        "too many keys on this host (max {0}); raise `max_keys`, lower `keep_for` or `idle`, or add hosts"
-    )]
+    #[error("too many keys on this host (max {0}); raise `max_keys`, set a shorter `keep_for`, or add hosts")]
     TooManyKeys(usize),
     #[error("the states on this host are too large (max {0} bytes); raise `max_state_bytes` or add hosts")]
     TooManyBytes(usize),
@@ -59,6 +57,13 @@ impl Store {
 
         self.reserved.insert(key.clone());
         Ok(())
+    }
+
+    /// Returns how much of the tighter of the host's two limits the changed states use, in percent.
+    pub(crate) fn percent_full(&self) -> usize {
+        let Volume { states, bytes } = self.usage.changed;
+        let percent = |used: usize, max| used.saturating_mul(100).checked_div(max).unwrap_or(100);
+        percent(states, self.budget.max_keys).max(percent(bytes, self.budget.max_bytes))
     }
 
     /// Checks that a new key fits, if the store holds the volume `used` and the key's slot holds `slot_bytes`.
@@ -116,7 +121,7 @@ impl Store {
         true
     }
 
-    pub(crate) fn untouched_state(&self, slot: Slot, key: &str) -> Option<HandedState> {
+    pub(crate) fn untouched_state(&self, slot: Slot, key: &str) -> Option<SavedState> {
         self.entry(slot, key).filter(|entry| entry.is_untouched()).map(Entry::to_state)
     }
 

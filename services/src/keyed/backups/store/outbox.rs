@@ -60,7 +60,7 @@ impl Batch {
 /// Where an owned slot has its backup.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BackupLocation<'s> {
-    /// The slot needs no backup, because this node does not own it or has exported its states.
+    /// The slot needs no backup, because this node does not own it.
     NotNeeded,
     None,
     Store(&'s HostId),
@@ -69,7 +69,7 @@ pub(crate) enum BackupLocation<'s> {
 impl Store {
     pub(crate) fn backup_location(&self, slot: Slot) -> BackupLocation<'_> {
         match self.stored(slot).active_ownership().map(|ownership| &ownership.protection) {
-            None | Some(Protection::Exported) => BackupLocation::NotNeeded,
+            None => BackupLocation::NotNeeded,
             Some(Protection::Wanted | Protection::Alone) => BackupLocation::None,
             Some(Protection::Backup { store, .. }) => BackupLocation::Store(store),
         }
@@ -167,7 +167,7 @@ impl Store {
         let Some(ownership) = self.stored(slot).active_ownership() else { return false };
         let is_safe_without = match &ownership.protection {
             Protection::Wanted => false,
-            Protection::Alone | Protection::Exported => true,
+            Protection::Alone => true,
             Protection::Backup { store: backup, is_complete, .. } => *is_complete && backup != store,
         };
         is_safe_without && ownership.retired_stores.binary_search(store).is_err()

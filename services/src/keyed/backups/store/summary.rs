@@ -61,7 +61,7 @@ impl Summary {
         match ownership.protection {
             Protection::Backup { is_complete: true, .. } => {}
             Protection::Backup { .. } | Protection::Wanted => census.unprotected += states,
-            Protection::Alone | Protection::Exported => {
+            Protection::Alone => {
                 census.unprotected += states;
                 census.alone += slot.copy.usage().changed.states;
             }

@@ -3,17 +3,17 @@
 //! An actor *attaches* to the state of its key, *commits* its changes, and *detaches* when it stops. Its responses are
 //! held until the changes before them have a backup.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::expiry::AGE_DIVISOR;
 use super::limits::Rejection;
-use super::{HeldResponse, Protection, Responses, SharedStore, Store, StoredSlot};
+use super::{Budget, HeldResponse, Protection, Responses, SharedStore, Store, StoredSlot};
 use crate::keyed::backups::copy::{Activity, Entry};
 use crate::keyed::backups::history::Version;
+use crate::keyed::clock::MAX_DURATION;
 use crate::keyed::key::StateOrigin;
-use crate::keyed::saved_state::{Format, HandedState};
+use crate::keyed::saved_state::{Format, SavedState};
 use crate::placement::hashing::Slot;
 
 /// How far the list of a slot's unsent keys may outgrow the slot, before the whole slot is sent instead. While a backup
@@ -40,6 +40,8 @@ pub(crate) struct State<'s> {
     pub(crate) is_initial: bool,
     /// `None` if the actor has had no request.
     pub(crate) last_request: Option<Instant>,
+    /// Whether the next actor must be started without a request.
+    pub(crate) has_work: bool,
 }
 
 impl State<'_> {
@@ -50,13 +52,29 @@ impl State<'_> {
     }
 }
 
+/// Selects the states whose actors are started without a request.
+#[derive(Clone, Copy)]
+pub(crate) struct ResumeRule {
+    /// Whether actors without work of their own are started too.
+    pub(crate) includes_all: bool,
+    /// How long an actor may run after its last request.
+    pub(crate) max_run_time: Duration,
+    pub(crate) now: Instant,
+}
+
+impl ResumeRule {
+    fn applies_to(self, entry: &Entry) -> bool {
+        let run_end = entry.last_request + self.max_run_time + self.max_run_time / AGE_DIVISOR;
+        entry.activity == Activity::Dormant && (entry.has_work || self.includes_all) && self.now < run_end
+    }
+}
+
 impl SharedStore {
-    /// Records the end of a key's actor. Returns whether the key has a state.
-    pub(crate) fn detach(&self, slot: Slot, key: &Arc<str>, activity: Activity) -> bool {
+    /// Records the end of a key's actor.
+    pub(crate) fn detach(&self, slot: Slot, key: &Arc<str>, activity: Activity) {
         let mut store = self.lock();
-        let version = store.detach(slot, key, activity);
+        store.detach(slot, key, activity);
         self.wake_host(&store);
-        version.is_some()
     }
 
     /// Wakes the host if the store has changes to send.
@@ -76,13 +94,15 @@ impl Store {
         key: &Arc<str>,
         has_request: bool,
         now: Instant,
-    ) -> (Option<HandedState>, StateOrigin) {
+    ) -> (Option<SavedState>, StateOrigin) {
         // A request counts as activity even if the actor fails to start, or a bad release would let the state expire.
         if has_request {
             self.touch(slot, key, now);
         }
 
-        let lifetime = self.budget.lifetime;
+        let Budget { lifetime, age_precision, .. } = self.budget;
+        // A peer with another idle timeout has another precision, which matters only for a state that can expire.
+        let precision = if lifetime == MAX_DURATION { age_precision } else { lifetime / AGE_DIVISOR };
         let copy = &mut self.stored_mut(slot).copy;
         let Some(entry) = copy.get_mut(key) else {
             let may_be_lost =
@@ -93,12 +113,12 @@ impl Store {
 
         entry.activity = Activity::Running;
         // The stored time is imprecise, so the actor gets the latest time that the last request can have had.
-        let last_request = now.min(entry.last_request + lifetime / AGE_DIVISOR);
-        let state = HandedState { last_request: Some(last_request), ..entry.to_state() };
+        let last_request = now.min(entry.last_request + precision);
+        let state = SavedState { last_request: Some(last_request), ..entry.to_state() };
         (Some(state), StateOrigin::Restored)
     }
 
-    pub(crate) fn state(&self, slot: Slot, key: &str) -> Option<HandedState> {
+    pub(crate) fn state(&self, slot: Slot, key: &str) -> Option<SavedState> {
         self.entry(slot, key).map(Entry::to_state)
     }
 
@@ -122,10 +142,14 @@ impl Store {
         }
     }
 
-    /// Returns the keys whose actors `resume_after_move` must start.
-    pub(crate) fn dormant_keys(&self, slot: Slot) -> impl Iterator<Item = &Arc<str>> {
+    /// Returns the keys whose actors must be started without a request.
+    pub(crate) fn resumable_keys(&self, slot: Slot, rule: ResumeRule) -> impl Iterator<Item = &Arc<str>> {
         let entries = self.stored(slot).copy.entries();
-        entries.iter().filter(|(_, entry)| entry.activity == Activity::Dormant).map(|(key, _)| key)
+        entries.iter().filter(move |(_, entry)| rule.applies_to(entry)).map(|(key, _)| key)
+    }
+
+    pub(crate) fn is_resumable(&self, slot: Slot, key: &str, rule: ResumeRule) -> bool {
+        self.entry(slot, key).is_some_and(|entry| rule.applies_to(entry))
     }
 
     /// Returns whether the key has a state that is no longer untouched.
@@ -163,6 +187,10 @@ impl Store {
             (Some(_), Change::Deleted) => self.record_deletion(slot, key, now),
             (Some(_), Change::Expired) => self.record_removal(slot, key),
             (Some(old), Change::Ran(new)) if new.is_saved_as(old) => {
+                if old.has_work != new.has_work {
+                    let entry = Entry { has_work: new.has_work, ..old.clone() };
+                    self.record(slot, key, |_| Some(entry));
+                }
                 if let Some(last_request) = new.last_request {
                     self.touch(slot, key, last_request);
                 }
@@ -189,6 +217,7 @@ impl Store {
                         last_request,
                         last_change: (!new.is_initial).then_some(now),
                         is_from_minority,
+                        has_work: new.has_work,
                         activity: Activity::Running,
                     })
                 });
@@ -252,7 +281,7 @@ impl Store {
         let StoredSlot { copy, ownership: Some(ownership), .. } = self.stored_mut(slot) else { return };
         match &mut ownership.protection {
             // There is no backup to wait for.
-            Protection::Alone | Protection::Exported => {
+            Protection::Alone => {
                 ownership.acknowledged = Some(version.sequence);
                 return;
             }
@@ -280,8 +309,8 @@ impl Store {
     }
 
     /// Saves a state that comes from another host. If an `old` entry is given, the state keeps its versions.
-    fn put(&mut self, slot: Slot, key: &Arc<str>, state: HandedState, old: Option<&Entry>, now: Instant) {
-        let HandedState { kind, bytes, description, last_request } = state;
+    fn put(&mut self, slot: Slot, key: &Arc<str>, state: SavedState, old: Option<&Entry>, now: Instant) {
+        let SavedState { kind, bytes, description, last_request } = state;
         let format = self.intern(Arc::new(Format { kind, description }));
         let last_request = last_request.unwrap_or(now);
         let is_from_minority = self.is_in_minority;
@@ -295,6 +324,8 @@ impl Store {
                 last_request,
                 last_change: Some(last_request),
                 is_from_minority,
+                // The next actor corrects this guess.
+                has_work: true,
                 activity: Activity::Dormant,
             })
         });
@@ -309,7 +340,7 @@ impl Store {
         slot: Slot,
         key: &Arc<str>,
         base: Option<Version>,
-        state: Option<HandedState>,
+        state: Option<SavedState>,
         now: Instant,
     ) -> Result<Version, Rejection> {
         // The clone ends the borrow of the store.
@@ -333,42 +364,5 @@ impl Store {
             self.record_deletion(slot, key, now);
         }
         Ok(self.stored(slot).copy.history.last())
-    }
-
-    /// Adds the states that a host without a store has handed off. Returns the number of states that they replace.
-    pub(crate) fn import(
-        &mut self,
-        slot: Slot,
-        states: BTreeMap<Arc<str>, HandedState>,
-        now: Instant,
-    ) -> usize {
-        let mut conflicts = 0;
-        for (key, state) in states {
-            let old = self.entry(slot, &key);
-            if old.is_some_and(|old| !old.is_untouched() && *old.bytes != *state.bytes) {
-                conflicts += 1;
-            }
-            self.put(slot, &key, state, None, now);
-        }
-        conflicts
-    }
-
-    /// Takes all states of an owned slot for a host without a store. The slot's backup is then retired.
-    pub(crate) fn export(&mut self, slot: Slot, now: Instant) -> Vec<(Arc<str>, HandedState)> {
-        let StoredSlot { copy, ownership: Some(ownership), .. } = self.stored_mut(slot) else {
-            return Vec::new();
-        };
-        ownership.protection = Protection::Exported;
-        ownership.retired_stores = Vec::new();
-
-        let states: Vec<_> =
-            copy.entries().iter().map(|(key, entry)| (key.clone(), entry.to_state())).collect();
-        for (key, _) in &states {
-            self.record_deletion(slot, key, now);
-        }
-
-        let version = self.stored_mut(slot).copy.history.advance();
-        self.acknowledge(slot, version.sequence);
-        states
     }
 }

@@ -18,7 +18,7 @@ use crate::keyed::backups::store::Responses;
 use crate::keyed::clock::before;
 use crate::keyed::routing::messages::Outcome;
 use crate::keyed::routing::queue::Caller;
-use crate::keyed::saved_state::HandedState;
+use crate::keyed::saved_state::SavedState;
 
 /// Asks the host of some busy keys for their states. The response has one item for each key.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
@@ -52,12 +52,12 @@ pub(crate) struct LateChange {
     /// The version that the state had in the store when the slot was released.
     pub(crate) base: Option<Version>,
     /// The state, its description and the time since its last request. `None` removes the state.
-    state: Option<(HandedState, Bytes, Duration)>,
+    state: Option<(SavedState, Bytes, Duration)>,
 }
 
 impl LateChange {
-    pub(crate) fn new(number: u64, base: Option<Version>, state: Option<HandedState>, now: Instant) -> Self {
-        // `HandedState` serializes neither its description nor the time of its last request.
+    pub(crate) fn new(number: u64, base: Option<Version>, state: Option<SavedState>, now: Instant) -> Self {
+        // `SavedState` serializes neither its description nor the time of its last request.
         let state = state.map(|state| {
             let description = state.description.clone();
             let idle_time = state.idle_time(now);
@@ -66,9 +66,9 @@ impl LateChange {
         Self { number, base, state }
     }
 
-    pub(crate) fn into_state(self, now: Instant) -> Option<HandedState> {
+    pub(crate) fn into_state(self, now: Instant) -> Option<SavedState> {
         let (state, description, idle_time) = self.state?;
-        Some(HandedState { description, last_request: Some(before(now, idle_time)), ..state })
+        Some(SavedState { description, last_request: Some(before(now, idle_time)), ..state })
     }
 }
 
@@ -81,9 +81,9 @@ pub(crate) struct Changes {
     /// The number of the latest change that the new owner has stored.
     stored_number: u64,
     /// `None` before the first change. `Some(None)` if the actor has discarded its state.
-    state: Option<Option<HandedState>>,
+    state: Option<Option<SavedState>>,
     /// The state that the store had when the slot was released.
-    pub(crate) original: Option<HandedState>,
+    pub(crate) original: Option<SavedState>,
     /// The responses that wait for a receipt, oldest first.
     held: Vec<LateResponse>,
 }
@@ -97,7 +97,7 @@ struct LateResponse {
 
 impl LateState {
     /// `first_number` must be higher than the numbers of all earlier changes to the same key.
-    pub(crate) fn new(first_number: u64, original: Option<HandedState>) -> Self {
+    pub(crate) fn new(first_number: u64, original: Option<SavedState>) -> Self {
         Self(Mutex::new(Changes {
             latest_number: first_number,
             stored_number: first_number,
@@ -114,7 +114,7 @@ impl LateState {
 
 impl Changes {
     /// Records the actor's state. Takes the `responses` if they must wait for the new owner.
-    pub(crate) fn commit(&mut self, state: Option<HandedState>, responses: &mut Responses) {
+    pub(crate) fn commit(&mut self, state: Option<SavedState>, responses: &mut Responses) {
         if !self.is_latest(state.as_ref()) {
             self.latest_number += 1;
             self.state = Some(state);
@@ -123,7 +123,7 @@ impl Changes {
     }
 
     /// Returns whether `state` equals the result of the latest change.
-    fn is_latest(&self, state: Option<&HandedState>) -> bool {
+    fn is_latest(&self, state: Option<&SavedState>) -> bool {
         let Some(latest) = &self.state else { return false };
         match (latest, state) {
             (Some(latest), Some(state)) => {
@@ -149,7 +149,7 @@ impl Changes {
     }
 
     /// Returns the change that the new owner does not have yet, with its number.
-    pub(crate) fn unstored(&self) -> Option<(u64, &Option<HandedState>)> {
+    pub(crate) fn unstored(&self) -> Option<(u64, &Option<SavedState>)> {
         if !self.has_unstored() {
             return None;
         }

@@ -8,8 +8,7 @@ use super::late_state::{Collected, LateChange, LateState, Receipt};
 use super::{SlotKey, of_slot};
 use crate::keyed::backups::copy::Activity;
 use crate::keyed::backups::history::Version;
-use crate::keyed::backups::store::{Responses, Store};
-use crate::keyed::saved_state::HandedState;
+use crate::keyed::backups::store::Store;
 use crate::placement::hashing::Slot;
 
 /// The low bits of a change's number count the changes of one straggler. The high bits count the stragglers, so that
@@ -49,11 +48,6 @@ impl Stragglers {
         of_slot(&self.by_key, slot).map(|(key, _)| key)
     }
 
-    /// Returns the number of stragglers that have stopped, and whose states the new owner lacks.
-    pub(crate) fn uncollected(&self) -> usize {
-        self.by_key.values().filter(|straggler| straggler.ended_at.is_some()).count()
-    }
-
     /// Returns the slots with changes that their new owners have not collected.
     pub(crate) fn changed_slots(&self) -> impl Iterator<Item = Slot> {
         let changed =
@@ -81,14 +75,10 @@ impl Stragglers {
         changes
     }
 
-    /// Records the end of a straggler, with the state that it has saved for `hand_over`. Forgets the straggler if
-    /// nothing is left to collect.
-    pub(crate) fn end(&mut self, key: &SlotKey, state: Option<HandedState>, now: Instant) {
+    /// Records the end of a straggler. Forgets the straggler if nothing is left to collect.
+    pub(crate) fn end(&mut self, key: &SlotKey, now: Instant) {
         let Some(straggler) = self.by_key.get_mut(key) else { return };
         straggler.ended_at = Some(now);
-        if state.is_some() {
-            straggler.changes.lock().commit(state, &mut Responses::new());
-        }
         if straggler.changes.lock().unstored().is_none() {
             self.by_key.remove(key);
         }

@@ -1,6 +1,6 @@
 use std::sync::LazyLock;
 
-use super::LeaveAction::{DropActors, DropHandedStates, DropKeptStates, SuspendActors};
+use super::LeaveAction::{DropActors, DropKeptStates, DropUnfetched, SuspendActors};
 use super::*;
 
 /// The deadlines are then 2, 5, 5.4, 5.7, 5.9 and 12 seconds.
@@ -98,28 +98,21 @@ fn saved_states_are_dropped_when_the_wait_for_a_successor_ends() {
         assert!(leaving.awaits_successor(&situation, at(end - 1)));
         assert_eq!(leaving.due_actions(&situation, at(end - 1)), []);
         assert!(!leaving.awaits_successor(&situation, at(end)));
-        assert_eq!(leaving.due_actions(&situation, at(end)), [DropHandedStates, DropKeptStates]);
+        assert_eq!(leaving.due_actions(&situation, at(end)), [DropUnfetched, DropKeptStates]);
     }
 }
 
 #[test]
 fn store_outlasts_the_wait_for_a_successor_while_actors_are_running() {
     let situation = Situation { has_running_actors: true, ..alone() };
-    assert_eq!(node_leave().due_actions(&situation, at(5400)), [DropHandedStates]);
-}
-
-#[test]
-fn states_are_sent_only_while_their_acknowledgement_can_arrive() {
-    assert!(node_leave().may_send_states(at(5699)));
-    assert!(!node_leave().may_send_states(at(5700)));
-    assert!(stop_of_hosting().may_send_states(at(60_000)));
+    assert_eq!(node_leave().due_actions(&situation, at(5400)), [DropUnfetched]);
 }
 
 #[test]
 fn leave_drops_everything_and_finishes_when_its_time_runs_out() {
     let busy = Situation { has_running_actors: true, ..with_successor() };
     assert_eq!(node_leave().due_actions(&busy, at(5899)), []);
-    assert_eq!(node_leave().due_actions(&busy, at(5900)), [DropActors, DropHandedStates, DropKeptStates]);
+    assert_eq!(node_leave().due_actions(&busy, at(5900)), [DropActors, DropUnfetched, DropKeptStates]);
     assert_eq!(end_of(node_leave(), busy, Remainder::Slots), Some(5900));
     assert_eq!(end_of(stop_of_hosting(), busy, Remainder::Slots), None);
 }

@@ -1,20 +1,17 @@
 //! The two sides of a slot's handoff from its previous owner to its new owner.
 //!
-//! A *fresh* handoff transfers the custody of the slot's saved states. Any other handoff carries only a copy of the
-//! states.
+//! A *fresh* handoff transfers the slot's custody. Any other handoff is only a copy.
 
+use std::sync::Arc;
 use std::time::Instant;
 
-use super::conflict::Winner;
 use super::{
     Awaiting, Custody, GRACE_PERIOD, HandoffId, Phase, PlacementMode, PreviousOwner, STATE_RETENTION,
     SlotAction, SlotState,
 };
 use crate::keyed::handoff::messages::{HandoffState, Released};
-use crate::keyed::key::StopReason;
-use crate::keyed::reporting::loss::Loss;
+use crate::keyed::saved_state::SavedState;
 use crate::placement::hashing::{HostId, Slot};
-use crate::placement::versions::OwnershipPeriod;
 
 /// Methods that the slot's new owner uses during a handoff.
 impl SlotState {
@@ -48,34 +45,6 @@ impl SlotState {
         }
     }
 
-    /// Stops waiting for the previous owners for which `is_over` returns `true`. These hosts have not
-    /// responded, but can no longer be running actors.
-    pub(crate) fn forget_previous_owners(
-        &mut self,
-        mode: PlacementMode,
-        is_over: impl Fn(&PreviousOwner) -> bool,
-    ) {
-        for owner in self.previous_owners.extract_if(.., |owner| is_over(owner)) {
-            // This owner may have had newer states than the owners before it. Without fencing, the order of the
-            // owners is unknown, so every copy counts as stale.
-            let generation = match mode {
-                PlacementMode::Fenced => owner.period.from,
-                PlacementMode::BestEffort => u64::MAX,
-            };
-            if self.phase == Phase::Waiting {
-                self.min_generation = self.min_generation.max(generation);
-            }
-        }
-    }
-
-    /// Stops waiting for each previous owner that has released all its slots, according to the lease store.
-    /// Used only in fenced placement.
-    pub(crate) fn forget_released(&mut self, is_released: impl Fn(&OwnershipPeriod) -> bool) {
-        for owner in self.previous_owners.extract_if(.., |owner| is_released(&owner.period)) {
-            self.min_copy_generation = self.min_copy_generation.max(owner.period.from);
-        }
-    }
-
     /// Clears `handoff.is_fresh` if the same handoff was already received, so that a duplicate is treated as
     /// a mere copy.
     pub(crate) fn deduplicate(&mut self, sender: &HostId, handoff: &mut HandoffState) {
@@ -91,8 +60,17 @@ impl SlotState {
         }
     }
 
+    /// Adds the keys that a handoff names. A copy is ignored if the slot is open, because its actors may have run since.
+    pub(crate) fn receive_keys(&mut self, handoff: &HandoffState, now: Instant) {
+        if handoff.is_fresh || self.phase != Phase::Open {
+            let placeholders = handoff.states.iter().filter(|(_, state)| state.is_placeholder());
+            self.resumable
+                .extend(placeholders.map(|(key, state)| (key.clone(), state.last_request.unwrap_or(now))));
+        }
+    }
+
     /// Handles a previous owner's release of the slot in fenced placement.
-    pub(crate) fn receive_fenced(&mut self, sender: &HostId, handoff: HandoffState) {
+    pub(crate) fn receive_fenced(&mut self, sender: &HostId, handoff: &HandoffState) {
         self.previous_owners.retain(|owner| owner.period.host != *sender);
 
         let is_preferred = if handoff.generation == self.generation {
@@ -103,23 +81,18 @@ impl SlotState {
         };
         if self.phase == Phase::Waiting && is_preferred {
             self.adopt(handoff);
-        } else if handoff.is_fresh {
-            self.lose(Loss::Conflict, handoff.states.len());
         }
     }
 
     /// Handles a previous owner's release of the slot in best-effort placement. `given_to` is the host to
     /// which that owner has already handed the slot, if any.
     ///
-    /// If both hosts have used the slot concurrently, returns the action that completes the resolution of that
-    /// conflict. `winner` is `None` if the actors have no state to hand off. The previous owner's keys are then
-    /// unknown, so all local actors must stop.
+    /// Returns an action if both hosts have used the slot concurrently.
     pub(crate) fn receive_by_view(
         &mut self,
         sender: &HostId,
-        handoff: HandoffState,
+        handoff: &HandoffState,
         given_to: Option<HostId>,
-        winner: Option<Winner>,
         now: Instant,
     ) -> Option<SlotAction> {
         self.previous_owners.retain(|owner| owner.period.host != *sender);
@@ -130,7 +103,7 @@ impl SlotState {
         }
 
         if handoff.is_fresh && handoff.is_used {
-            return self.receive_used_slot(handoff, winner);
+            return self.receive_used_slot(handoff);
         }
         // The handoff is a mere copy, or the slot was unused. Neither affects a slot that is already open.
         if is_open {
@@ -140,7 +113,7 @@ impl SlotState {
         if handoff.is_fresh {
             self.awaiting = Awaiting::Nobody;
         }
-        // Without fencing, generations do not reliably order the owners, so states in custody always win over a copy.
+        // Without fencing, generations do not reliably order the owners, so the custody always wins over a copy.
         let is_preferred = if handoff.is_fresh == self.has_custody() {
             handoff.generation >= self.generation
         } else {
@@ -163,22 +136,14 @@ impl SlotState {
 
     /// Takes custody of a slot in which the sender has run actors. If this host has used the slot too, returns the
     /// action that resolves the conflict.
-    fn receive_used_slot(&mut self, handoff: HandoffState, winner: Option<Winner>) -> Option<SlotAction> {
-        let was_open = self.phase == Phase::Open;
+    fn receive_used_slot(&mut self, handoff: &HandoffState) -> Option<SlotAction> {
         let is_conflict = self.is_used_here();
         self.phase = Phase::Waiting;
         self.awaiting = Awaiting::Nobody;
         self.is_draining = self.running_actors > 0;
 
-        if !is_conflict {
-            self.adopt(handoff);
-            return None;
-        }
-        let Some(winner) = winner else {
-            self.adopt(handoff);
-            return Some(SlotAction::Stop(StopReason::Replaced));
-        };
-        Some(self.merge(handoff, winner.is_sender(was_open)))
+        self.adopt(handoff);
+        is_conflict.then_some(SlotAction::Restart)
     }
 
     /// Returns whether this host runs actors in the slot, or has the latest results of actors that have run.
@@ -188,7 +153,7 @@ impl SlotState {
     }
 
     /// Returns whether this host should accept a late handoff for a slot that it no longer owns. This host
-    /// then passes the states on to the slot's next owner.
+    /// then passes the slot on to the slot's next owner.
     ///
     /// If this host ignored the handoff, the previous owner would redirect the next owner to this host. By
     /// then, this host may have left.
@@ -196,22 +161,14 @@ impl SlotState {
         self.phase == Phase::Elsewhere && handoff.is_fresh && !self.is_responsible()
     }
 
-    /// Takes over a late handoff. Outdated states are counted as lost here, because their sender stops being
-    /// responsible for them.
-    pub(crate) fn receive_late(&mut self, mode: PlacementMode, handoff: HandoffState) {
+    /// Takes over a late handoff, unless it is outdated.
+    pub(crate) fn receive_late(&mut self, mode: PlacementMode, handoff: &HandoffState) {
         if mode == PlacementMode::BestEffort || handoff.generation >= self.generation {
             self.adopt(handoff);
-        } else if handoff.is_fresh {
-            self.lose(Loss::Conflict, handoff.states.len());
         }
     }
 
-    /// Replaces the local states with the states of `handoff`.
-    fn adopt(&mut self, handoff: HandoffState) {
-        self.drop_states(Loss::Conflict);
-        self.state_bytes = handoff.states.iter().map(|(key, state)| state.size(key)).sum();
-        self.states = handoff.states;
-
+    fn adopt(&mut self, handoff: &HandoffState) {
         self.generation = self.generation.max(handoff.generation);
         self.is_used = handoff.is_used;
         self.custody = if handoff.is_fresh { Custody::Held } else { Custody::Unknown };
@@ -221,7 +178,7 @@ impl SlotState {
 /// Methods that the slot's previous owner uses during a handoff.
 impl SlotState {
     /// Returns whether the slot can be released to `requester` now. Only the slot's current owner may take
-    /// over responsibility for the actor states. Any other host that requests the slot will soon learn that
+    /// over the custody. Any other host that requests the slot will soon learn that
     /// it is not the owner.
     pub(crate) fn may_release(&self, mode: PlacementMode, requester: &HostId) -> bool {
         let is_owner = self.owner.as_ref() == Some(requester);
@@ -230,8 +187,12 @@ impl SlotState {
         self.phase == Phase::Elsewhere && !self.is_draining && (is_owner || responds_to_any_host)
     }
 
-    /// Releases the slot to `requester`, together with its states. The states also stay here, because the response
-    /// may get lost.
+    /// Returns the placeholders for a handoff.
+    pub(crate) fn placeholders(&self) -> impl Iterator<Item = (Arc<str>, SavedState)> {
+        self.resumable.iter().map(|(key, last_request)| (key.clone(), SavedState::placeholder(*last_request)))
+    }
+
+    /// Releases the slot to `requester`. The resumable keys also stay here, because the response may get lost.
     pub(crate) fn release(&mut self, slot: Slot, requester: &HostId, now: Instant) -> Released {
         let given_to = self.recent_receiver(now).filter(|receiver| *receiver != requester).cloned();
 
@@ -247,7 +208,7 @@ impl SlotState {
             generation: self.generation,
             is_fresh,
             is_used: self.is_used,
-            states: self.states.clone(),
+            states: self.placeholders().collect(),
         };
         Released { slot, handoff, given_to }
     }
@@ -258,16 +219,17 @@ impl SlotState {
             Custody::Sent { receiver, sent_at } | Custody::Confirmed { receiver, sent_at } => {
                 (now < *sent_at + STATE_RETENTION).then_some(receiver)
             }
-            Custody::Unknown | Custody::Held | Custody::Returned => None,
+            Custody::Unknown | Custody::Held => None,
         }
     }
 
-    /// Ends this host's responsibility for the states, if `host` is their receiver or the slot's owner.
+    /// Ends this host's responsibility for the slot, if `host` is the handoff's receiver or the slot's owner.
     pub(crate) fn record_acknowledgement(&mut self, host: &HostId, generation: u64) {
         let Custody::Sent { receiver, sent_at } = &self.custody else { return };
         let may_acknowledge = receiver == host || self.owner.as_ref() == Some(host);
         if may_acknowledge && generation == self.generation {
             self.custody = Custody::Confirmed { receiver: receiver.clone(), sent_at: *sent_at };
+            self.resumable.clear();
         }
     }
 
@@ -278,8 +240,8 @@ impl SlotState {
     }
 
     /// Returns whether this host is finished with the slot: the slot has moved away, its actors have stopped,
-    /// and no actor states remain to be handed off.
+    /// and no resumable keys remain to be handed off.
     pub(crate) fn is_drained(&self) -> bool {
-        self.phase == Phase::Elsewhere && !self.is_draining && self.held_states() == 0
+        self.phase == Phase::Elsewhere && !self.is_draining && self.held_keys() == 0
     }
 }

@@ -1,9 +1,7 @@
 //! Hands a single slot from host to host, without a network or actors.
 
-use bytes::Bytes;
-
 use super::*;
-use crate::keyed::saved_state::{HandedState, MAX_SLOT_STATES};
+use crate::keyed::saved_state::MAX_SLOT_STATES;
 use crate::placement::versions::tests::{host, offers};
 
 /// Returns placements, numbered from 1, that assign the only slot to each of `owners` in turn.
@@ -32,7 +30,7 @@ fn apply(slots: &mut Slots, placements: &[Placement], number: usize) {
 
 fn open_ready(slots: &mut Slots) {
     let knows_all_hosts = true;
-    slots.open_ready(knows_all_hosts, Instant::now());
+    slots.open_ready(knows_all_hosts);
 }
 
 /// Returns the `wait_id` of the request that `new` has for `old`.
@@ -47,7 +45,7 @@ fn release(old: &mut Slots, new: &Slots) -> Option<Released> {
 
 /// Delivers a response from `old` to `new`. Returns whether `new` has applied it.
 fn receive(new: &mut Slots, old: &Slots, released: Released, wait_id: u64) -> bool {
-    new.receive_release(&old.local_host, released, wait_id, |_| {}, None, Instant::now())
+    new.receive_release(&old.local_host, released, wait_id, Instant::now())
 }
 
 /// Makes `new` request the slot from `old`. Returns whether `old` released it.
@@ -65,19 +63,14 @@ fn ask(new: &mut Slots, old: &mut Slots) -> bool {
     is_released
 }
 
-fn state(size: usize) -> HandedState {
-    HandedState {
-        kind: "s".into(),
-        bytes: vec![0; size].into(),
-        description: Bytes::new(),
-        last_request: None,
-    }
+/// Ends the key's actor, which the next owner must restart.
+fn end_resumable(slots: &mut Slots) {
+    slots.state_mut(0).resumable.insert("key".into(), Instant::now());
+    slots.state_mut(0).record_actor_end(Instant::now());
 }
 
-/// Ends the key's actor and saves its state for the handoff.
-fn end_with_state(slots: &mut Slots) {
-    slots.state_mut(0).keep_state("key".into(), state(0));
-    slots.state_mut(0).record_actor_end();
+fn resumes_key(slots: &mut Slots) -> bool {
+    slots.phase(0) == Phase::Open && slots.state_mut(0).resumable.contains_key("key")
 }
 
 #[test]
@@ -86,18 +79,14 @@ fn slot_is_released_only_after_its_last_actor_has_ended() {
         let all = placements(&[0, 1]);
         let mut old = host_at(0, mode, &all, 1);
         let mut new = host_at(1, mode, &all, 2);
-        old.state_mut(0).record_actor_start("key");
+        old.state_mut(0).record_actor_start();
         assert!(!ask(&mut new, &mut old), "the slot is open");
         apply(&mut old, &all, 2);
         assert!(!ask(&mut new, &mut old), "the slot is draining");
         assert_eq!(new.phase(0), Phase::Waiting);
-        end_with_state(&mut old);
+        end_resumable(&mut old);
         assert!(ask(&mut new, &mut old));
-        assert!(
-            new.phase(0) == Phase::Open
-                && new.state_mut(0).record_actor_start("key").is_some()
-                && old.is_drained()
-        );
+        assert!(resumes_key(&mut new) && old.is_drained());
     }
 }
 
@@ -119,83 +108,53 @@ fn new_owner_waits_for_all_previous_owners() {
     let mut first = host_at(0, PlacementMode::Fenced, &all, 1);
     let mut second = host_at(1, PlacementMode::Fenced, &all, 3);
     let mut third = host_at(2, PlacementMode::Fenced, &all, 3);
-    first.state_mut(0).record_actor_start("key");
+    first.state_mut(0).record_actor_start();
     assert!(ask(&mut third, &mut second));
     assert_eq!(third.phase(0), Phase::Waiting);
     apply(&mut first, &all, 3);
-    end_with_state(&mut first);
+    end_resumable(&mut first);
     assert!(ask(&mut third, &mut first));
-    assert!(third.phase(0) == Phase::Open && third.state_mut(0).record_actor_start("key").is_some());
+    assert!(resumes_key(&mut third));
 }
 
+/// The slot moves from host 0 to hosts 1, 2 and 3. Host 2 stops waiting for host 1 and receives the handoff
+/// from host 0 only after the slot has moved on.
 #[test]
-fn state_is_dropped_if_a_later_owner_has_not_answered() {
-    let all = placements(&[0, 1, 2]);
-    let mut first = host_at(0, PlacementMode::Fenced, &all, 1);
-    let mut third = host_at(2, PlacementMode::Fenced, &all, 3);
-    first.state_mut(0).record_actor_start("key");
-    apply(&mut first, &all, 3);
-    end_with_state(&mut first);
-    assert!(ask(&mut third, &mut first));
-    third.forget_previous_owners(|_| true);
-    open_ready(&mut third);
-    assert!(third.phase(0) == Phase::Open && third.state_mut(0).record_actor_start("key").is_none());
-}
-
-/// The slot moves from host 0 to hosts 1, 2 and 3. Host 2 stops waiting for host 1 with `skip`, and receives
-/// the state from host 0 only after the slot has moved on. Returns hosts 2 and 3.
-fn hand_off_late(skip: impl Fn(&mut SlotState)) -> (Slots, Slots) {
+fn late_handoff_is_forwarded_past_an_owner_that_has_left_without_it() {
+    let skip = |slots: &mut Slots| slots.forget_previous_owners(|owner| owner.period.host == host(1));
     let all = placements(&[0, 1, 2, 3]);
     let mut first = host_at(0, PlacementMode::Fenced, &all, 1);
     let mut third = host_at(2, PlacementMode::Fenced, &all, 3);
     let mut fourth = host_at(3, PlacementMode::Fenced, &all, 4);
 
-    first.state_mut(0).record_actor_start("key");
+    first.state_mut(0).record_actor_start();
     apply(&mut first, &all, 3);
-    end_with_state(&mut first);
+    end_resumable(&mut first);
 
-    skip(third.state_mut(0));
+    skip(&mut third);
     let wait_id = wait_id(&third, &first);
     let late_response = release(&mut first, &third).unwrap();
     apply(&mut third, &all, 4);
     assert!(receive(&mut third, &first, late_response, wait_id));
 
     apply(&mut first, &all, 4);
-    skip(fourth.state_mut(0));
+    skip(&mut fourth);
     assert!(ask(&mut fourth, &mut first));
     assert!(ask(&mut fourth, &mut third));
-    assert_eq!(fourth.phase(0), Phase::Open);
-    assert!(first.is_drained());
-    (third, fourth)
+    assert!(resumes_key(&mut fourth) && first.is_drained());
 }
 
 #[test]
-fn late_state_is_forwarded_past_an_owner_that_has_left_without_it() {
-    let (_, mut fourth) = hand_off_late(|slot| slot.forget_released(|period| period.host == host(1)));
-    assert!(fourth.state_mut(0).record_actor_start("key").is_some());
-}
-
-#[test]
-fn late_state_is_counted_as_lost_if_a_later_owner_has_not_answered() {
-    let (mut third, mut fourth) = hand_off_late(|slot| {
-        slot.forget_previous_owners(PlacementMode::Fenced, |owner| owner.period.host == host(1));
-    });
-    assert!(fourth.state_mut(0).record_actor_start("key").is_none());
-    assert_eq!(
-        (&third.state_mut(0).losses[..], &fourth.state_mut(0).losses[..]),
-        (&[(Loss::Conflict, 1)][..], &[][..])
-    );
-}
-
-#[test]
-fn slot_holds_4_mib_of_states_and_drops_the_largest() {
-    let mut slots = host_at(0, PlacementMode::BestEffort, &placements(&[0]), 1);
-    for (key, size) in [("a", 1 << 20), ("b", 2 << 20), ("c", (1 << 20) - 100), ("d", 100)] {
-        assert_eq!(slots.state_mut(0).losses, []);
-        slots.state_mut(0).keep_state(key.into(), state(size));
+fn keys_that_fit_into_no_response_are_counted() {
+    let all = placements(&[0, 1]);
+    // A placeholder takes 34 bytes with these keys.
+    for (max_bytes, dropped) in [(68, 0), (67, 1)] {
+        let mut old = host_at(0, PlacementMode::BestEffort, &all, 1);
+        old.state_mut(0).resumable.extend(["a", "b"].map(|key| (key.into(), Instant::now())));
+        apply(&mut old, &all, 2);
+        let released = old.release(&host(1), &[0], max_bytes, Instant::now());
+        assert_eq!((released[0].handoff.states.len(), old.dropped_keys), (2 - dropped, dropped));
     }
-    assert_eq!(slots.state_mut(0).losses, [(Loss::TooLarge, 1)]);
-    assert!(slots.state_mut(0).states().keys().map(|key| &**key).eq(["a", "c", "d"]));
 }
 
 #[test]
@@ -204,14 +163,14 @@ fn best_effort_owner_is_replaced_once_despite_lost_or_duplicate_responses() {
     let apart = placements(&[1, 0]);
     let mut owner = host_at(0, PlacementMode::BestEffort, &own, 1);
     let mut other = host_at(1, PlacementMode::BestEffort, &apart, 1);
-    owner.state_mut(0).record_actor_start("key");
-    owner.state_mut(0).record_actor_end();
-    other.state_mut(0).record_actor_start("key");
+    owner.state_mut(0).record_actor_start();
+    owner.state_mut(0).record_actor_end(Instant::now());
+    other.state_mut(0).record_actor_start();
     apply(&mut other, &apart, 2);
-    other.state_mut(0).record_actor_end();
+    other.state_mut(0).record_actor_end(Instant::now());
 
     let _lost_response = release(&mut other, &owner).unwrap();
-    for expected in [vec![(0, SlotAction::Stop(StopReason::Replaced))], vec![]] {
+    for expected in [vec![(0, SlotAction::Restart)], vec![]] {
         owner.take_actions();
         owner.wait_for_host(&host(1), &[0], Instant::now());
         let response = release(&mut other, &owner).unwrap();
