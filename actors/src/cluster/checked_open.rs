@@ -48,7 +48,7 @@ pub async fn open_with_check<T, E>(
 
     // Remove the placeholder last, so that the replica is not ready in between.
     let check = build_check(&component);
-    if is_checked && !check.passes() {
+    if is_checked && placeholder.as_ref().is_none_or(Placeholder::is_pending) && !check.passes() {
         checks.replace(in_mode(check, mode));
     }
     drop(placeholder);

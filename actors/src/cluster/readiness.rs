@@ -112,7 +112,8 @@ fn record_progress(cluster: &Cluster, awaited: &[String]) {
 
     if awaited.is_empty() {
         *progress = CheckProgress::WasReady;
-        cluster.node().checks.remove_defaults();
+        cluster.node().checks.remove_defaults(CheckStage::BeforeWork);
+        cluster.node().checks.remove_defaults(CheckStage::AfterWork);
         let uptime = Duration::from_millis(cluster.node().core.clock.read());
         tracing::info!(node = %cluster.view().local().name(), after = ?uptime, "this replica is ready");
         return;
@@ -154,6 +155,16 @@ pub fn eligibility(cluster: &Cluster) -> Eligibility {
 /// Returns the same as [`eligibility`], and also starts to poll the pending checks. It does not end the startup, so a
 /// `GracefulShutdown` can still begin one afterwards.
 pub fn peek_eligibility(cluster: &Cluster) -> Eligibility {
+    let eligibility = current_eligibility(cluster);
+    // Peers take a serving replica for ready. Replicas that start together would hold each other back if the default
+    // checks that they have skipped counted again.
+    if eligibility <= Eligibility::Drained && !was_eligible(cluster) {
+        cluster.node().checks.remove_defaults(CheckStage::BeforeWork);
+    }
+    eligibility
+}
+
+fn current_eligibility(cluster: &Cluster) -> Eligibility {
     let life = *cluster.node().life.borrow();
 
     // `Stopping` is a better place for work than `Joining` and `Starting`, so it is checked after them. A replica that

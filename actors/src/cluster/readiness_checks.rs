@@ -56,6 +56,13 @@ pub(super) struct Placeholder<'a> {
     pub(super) check: ReadinessCheck,
 }
 
+impl Placeholder<'_> {
+    /// Returns false if the replica has skipped the check, or another check has replaced it.
+    pub(super) fn is_pending(&self) -> bool {
+        lock(&self.checks.pending).iter().any(|check| check.is(&self.check))
+    }
+}
+
 impl Drop for Placeholder<'_> {
     fn drop(&mut self) {
         lock(&self.checks.pending).retain(|check| !check.is(&self.check));
@@ -85,8 +92,8 @@ impl ReadinessChecks {
         lock(&self.pending).is_empty()
     }
 
-    pub(super) fn remove_defaults(&self) {
-        lock(&self.pending).retain(|check| !check.is_default);
+    pub(super) fn remove_defaults(&self, stage: CheckStage) {
+        lock(&self.pending).retain(|check| !check.is_default || CheckStage::of(check) != stage);
     }
 
     /// Returns the pending checks of one stage.

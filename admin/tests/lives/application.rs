@@ -62,7 +62,7 @@ impl Application {
 
         let (sessions, flags, logins, job) = tokio::join!(
             ClusterSessionStore::open_with(node, SessionOptions::new().with_readiness_check()),
-            node.shared_map_with("flags", MapOptions::new().with_readiness_check()),
+            node.shared_map_with("flags", MapOptions::new()),
             node.shared_map_with("logins", login_options),
             job.start(async move |_: Run| runs.set(runs.get() + 1)),
         );

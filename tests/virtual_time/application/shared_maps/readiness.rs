@@ -7,7 +7,7 @@ use actix_memberlist::store::MemoryStore;
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist::{Cluster, Config, MapOptions, Phase, Readiness, ReadinessCheck, SharedMap};
 use memberlist_tests::members::with_cluster;
-use memberlist_tests::{cluster_test, secs};
+use memberlist_tests::{World, cluster_test, paused, secs};
 
 use super::open_with;
 
@@ -90,6 +90,20 @@ async fn two_unsynced_replicas_do_not_hold_each_other_back(cluster: TestCluster)
     cluster.drain(0).await;
     cluster.run_for(secs(5)).await;
     assert!(nodes.iter().any(|node| node.readiness().is_ready()));
+}
+
+#[test]
+fn replicas_that_begin_to_serve_together_do_not_hold_each_other_back() {
+    paused(async {
+        let mut world = World::new(1, Config::lan());
+        world.start(2).await;
+        for node in &world.nodes {
+            add_check(node, CheckMode::Default, ReadinessCheck::new("never", || false));
+        }
+        world.meet().await;
+        tokio::time::sleep(secs(5)).await;
+        assert!(world.nodes.iter().all(|node| node.readiness().is_ready()));
+    });
 }
 
 #[cluster_test]
