@@ -38,6 +38,9 @@ pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Holders {
     pub(super) all: SortedMap<NodeId, Holder>,
+    /// The holders that were declared dead, each with its [`Holder::confirmed`]. They may be running on the other side
+    /// of a partition, so they stay until they respond again, leave, restart or are no longer members.
+    pub(super) dead: SortedMap<NodeId, u64>,
     /// The most recent type comparisons, newest first.
     type_comparisons: VecDeque<TypeComparison>,
     /// The revision of the membership view from which each peer's `presence` was last computed.
@@ -255,7 +258,12 @@ impl Holders {
     /// `local_fingerprint` is the hash of this node's key and value types.
     pub(super) fn new(local_fingerprint: u32) -> Self {
         let own_types = TypeComparison { fingerprint: local_fingerprint, is_compatible: true };
-        Self { all: SortedMap::new(), type_comparisons: VecDeque::from([own_types]), view_revision: None }
+        Self {
+            all: SortedMap::new(),
+            dead: SortedMap::new(),
+            type_comparisons: VecDeque::from([own_types]),
+            view_revision: None,
+        }
     }
 
     /// Returns the replication state of peer `id`, creating it if necessary. Returns `None` in these cases:
@@ -277,6 +285,7 @@ impl Holders {
             if !may_be_running {
                 return None;
             }
+            self.dead.remove(id);
             self.all.insert(id.clone(), holder);
         }
         self.all.get_mut(id)
@@ -288,7 +297,17 @@ impl Holders {
         let current_revision = shared.core.view.borrow().rev();
         if self.view_revision != Some(current_revision) {
             let view = shared.core.view();
-            self.all.retain(|id, holder| holder.update_from_view(&view, id));
+            self.all.retain(|id, holder| {
+                let may_be_running = holder.update_from_view(&view, id);
+                if !may_be_running {
+                    self.dead.insert(id.clone(), holder.confirmed);
+                }
+                may_be_running
+            });
+            self.dead.retain(|id, _| {
+                view.get(id.name())
+                    .is_some_and(|member| member.id == *id && member.state != MemberState::Left)
+            });
             self.view_revision = Some(view.rev());
         }
 

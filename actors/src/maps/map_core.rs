@@ -115,6 +115,7 @@ impl MapCore {
     }
 
     pub(super) fn forget_holder(&self, id: &NodeId) {
+        self.holders.borrow_mut().dead.remove(id);
         let was_tracked = self.holders.borrow_mut().all.remove(id).is_some();
         if was_tracked {
             self.local.schedule();

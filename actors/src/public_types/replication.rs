@@ -41,7 +41,8 @@ pub struct FlushReport {
     /// listed with the reason. This node keeps trying to replicate the writes to them.
     pub missing: Vec<(NodeId, MissingReason)>,
     /// The nodes that have the value open but are [unreachable](crate::View::is_unreachable). The flush did
-    /// not wait for them.
+    /// not wait for them. If no node has confirmed the writes, this includes the holders that were declared dead, but may
+    /// still be running.
     pub unreachable: Vec<NodeId>,
     /// The nodes whose copy is [unsynced](SyncState::Unsynced) and has not confirmed the writes. The flush did
     /// not wait for them. Such a copy fetches the writes before it becomes synced, unless it cannot reach
@@ -68,10 +69,13 @@ impl FlushReport {
     }
 
     /// Returns true if the local copy is synced and the writes have reached every reachable, synced replica.
-    /// If the value is persisted, the writes must also have been saved to its file. The result can be true even
-    /// if no other node has a replica, so check [`confirmed`](Self::confirmed) if you need a second copy.
+    /// If a replica is [unreachable](Self::unreachable), another replica must have confirmed the writes. If the value
+    /// is persisted, the writes must also have been saved to its file.
+    ///
+    /// The flush of the only replica is complete, so check [`confirmed`](Self::confirmed) if you need a second copy.
     pub fn is_complete(&self) -> bool {
-        self.missing.is_empty() && self.save_error.is_none() && self.sync_state.is_synced()
+        let may_be_cut_off = self.confirmed.is_empty() && !self.unreachable.is_empty();
+        self.missing.is_empty() && !may_be_cut_off && self.save_error.is_none() && self.sync_state.is_synced()
     }
 }
 

@@ -222,6 +222,11 @@ fn unconfirmed_error(report: &FlushReport) -> DataError {
     for (holder, reason) in &report.missing {
         problems.push(format!("{} lacks it: {reason}", holder.name()));
     }
+    if report.confirmed.is_empty() {
+        for holder in &report.unreachable {
+            problems.push(format!("{} is unreachable", holder.name()));
+        }
+    }
     if let Some(error) = &report.save_error {
         problems.push(format!("it is not saved: {error}"));
     }

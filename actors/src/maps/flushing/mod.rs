@@ -7,8 +7,8 @@
 //! - The file, if there is one, has the writes, or its last save has failed and no retry is running.
 //!
 //! The report then lists each holder under its [`Outcome`]. The flush has succeeded if no holder is missing, any file
-//! has the writes, and this node's copy is synced; see [`FlushReport::is_complete`]. A flush can therefore succeed
-//! although no holder is reachable.
+//! has the writes, and this node's copy is synced; see [`FlushReport::is_complete`]. If a holder is unreachable or dead,
+//! another holder must also have confirmed the writes, because this node may be the one that is cut off.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -106,8 +106,26 @@ impl Flusher {
             }
         }
 
+        if report.confirmed.is_empty() {
+            report.unreachable.extend(self.dead_holders_without(target));
+        }
         report.save_error = self.saver.save_error(target.revision);
         report
+    }
+
+    /// Returns the dead holders that lack the writes of `target`, unless the seeds prove that they are not running.
+    fn dead_holders_without(&self, target: FlushTarget) -> Vec<NodeId> {
+        let holders = self.map.holders.borrow();
+        let mut behind =
+            holders.dead.iter().filter(|(_, confirmed)| **confirmed < target.position).peekable();
+
+        let node = &self.map.node;
+        let count_refusals = node.core.config.count_refusals;
+        if behind.peek().is_none() || node.joining.attempts.are_peers_gone(&node.core.view(), count_refusals)
+        {
+            return Vec::new();
+        }
+        behind.map(|(id, _)| id.clone()).collect()
     }
 
     fn is_settled(&self, target: FlushTarget) -> bool {

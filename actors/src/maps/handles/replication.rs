@@ -33,6 +33,9 @@ macro_rules! replication_methods {
             /// if the flush has stopped waiting for it. Flushes wait for that holder again once it has caught
             /// up. A flush does not wait for later writes.
             ///
+            /// A flush is also incomplete if a holder is unreachable or dead, and no other holder has confirmed the
+            /// writes, because this node may be cut off.
+            ///
             /// A flush usually takes one round trip to the slowest holder, and longer if a holder must catch up.
             ///
             /// A timeout is not an error, so check the report:
