@@ -340,6 +340,11 @@ pub enum ShareError {
     /// The key type contains a `HashMap` or a `HashSet`. Contains the name of the type.
     #[error("equal keys of type {0} have different encodings; use BTreeMap or BTreeSet in keys")]
     UnorderedKey(&'static str),
+    /// This node cannot decode the stored value; see [`SharedMap::try_get`](crate::SharedMap::try_get).
+    #[error(
+        "cannot decode the stored value, which a newer release may have written; to replace it, remove it first"
+    )]
+    Unreadable,
     /// The value was [closed](crate::SharedMap::close) on this node.
     #[error("the shared value is closed on this node")]
     Closed,

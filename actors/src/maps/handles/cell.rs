@@ -22,6 +22,14 @@ impl<T: Shareable> SharedCell<T> {
         self.map.get(&())
     }
 
+    /// Returns the current value, and distinguishes an unreadable value from an empty cell.
+    ///
+    /// # Errors
+    /// The same errors as [`SharedMap::try_get`].
+    pub fn try_get(&self) -> Result<Option<T>, ShareError> {
+        self.map.try_get(&())
+    }
+
     /// Sets the value, and restarts its TTL.
     ///
     /// # Errors

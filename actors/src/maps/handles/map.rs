@@ -2,6 +2,7 @@
 
 use std::marker::PhantomData;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use memberlist_protocol::sync::lww_map::{LwwMap, Write};
 use serde::Serialize;
@@ -79,13 +80,33 @@ impl<K, V> SharedMap<K, V> {
 impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     /// Returns the value of a key. Expired entries are never returned.
     ///
-    /// If this node cannot decode the value, it logs the failure and returns `None`. That can happen if the
-    /// value is an enum variant that a newer release added. [`to_vec`](Self::to_vec) also omits such an
-    /// entry, but `len` and `contains_key` include it.
+    /// If this node cannot decode the value, it logs the failure and returns `None`; see [`try_get`](Self::try_get).
     pub fn get<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> Option<V> {
-        let key = encode(key).ok()?;
-        let write = self.local_map.read(|map| map.get(&key))?;
-        decode(&self.local_map, write.value()?)
+        self.try_get(key).ok().flatten()
+    }
+
+    /// Returns the value of a key, and distinguishes an unreadable value from an absent one.
+    ///
+    /// # Errors
+    /// Returns [`ShareError::Unreadable`] if this node cannot decode the value, such as an enum variant that a newer
+    /// release added. [`to_vec`](Self::to_vec) omits such an entry, but `len` and `contains_key` include it.
+    pub fn try_get<Q: ToOwned<Owned = K> + Serialize + ?Sized>(
+        &self,
+        key: &Q,
+    ) -> Result<Option<V>, ShareError> {
+        self.value_of(&encode(key)?)
+    }
+
+    fn value_of(&self, key: &[u8]) -> Result<Option<V>, ShareError> {
+        let write = self.local_map.read(|map| map.get(key));
+        write.as_ref().and_then(Write::value).map(|value| self.decode_value(value)).transpose()
+    }
+
+    fn decode_value(&self, value: &[u8]) -> Result<V, ShareError> {
+        decode(&self.local_map, value).ok_or_else(|| {
+            self.local_map.has_hidden_values.store(true, Relaxed);
+            ShareError::Unreadable
+        })
     }
 
     /// Returns whether the map contains a value for the key.
@@ -104,8 +125,13 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     /// - [`ShareError::Send`] if the value cannot be encoded or decoded, or the node is leaving or has
     ///   stopped. A key or value can be nested at most 128 levels deep.
     /// - [`ShareError::Closed`] after [`close`](Self::close).
+    /// - [`ShareError::Unreadable`] if this node cannot decode the current value, and a read of this map has met such a
+    ///   value. The caller may have taken the value for absent.
     pub fn insert(&self, key: K, value: V) -> Result<(), ShareError> {
         let (key, value) = self.encode_entry(&key, &value)?;
+        if self.local_map.has_hidden_values.load(Relaxed) {
+            self.value_of(&key)?;
+        }
         self.local_map.write(&key, |_| Some(value))
     }
 
@@ -143,7 +169,8 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     /// Removes a key. The removal also overrides earlier writes to the key that this node has not seen yet.
     ///
     /// # Errors
-    /// The same errors as [`insert`](Self::insert). Existing keys can be removed even if the map is full.
+    /// The same errors as [`insert`](Self::insert). A key can be removed even if the map is full, or its value is
+    /// unreadable.
     pub fn remove<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> Result<(), ShareError> {
         self.local_map.write(&encode(key)?, |_| None)
     }
@@ -168,7 +195,7 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
 
     fn decode_entry(&self, write: &Write) -> Option<(K, V)> {
         let key = decode(&self.local_map, write.key())?;
-        let value = decode(&self.local_map, write.value()?)?;
+        let value = self.decode_value(write.value()?).ok()?;
         Some((key, value))
     }
 

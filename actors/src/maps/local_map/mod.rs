@@ -90,6 +90,8 @@ pub(crate) struct LocalMap {
     pub(crate) writer_id: u64,
     /// The number of keys inserted so far. It determines which keys are checked for a stable encoding.
     inserted_keys: AtomicUsize,
+    /// Whether a read has met a value that this node cannot decode.
+    pub(crate) has_hidden_values: AtomicBool,
     /// Whether a holder of this evicting map has a larger budget.
     pub(crate) has_larger_holder: AtomicBool,
     /// Whether this copy was filled from a copy that had evicted entries, and is still fetching from other holders.
@@ -136,6 +138,7 @@ impl LocalMap {
             health: Mutex::default(),
             created,
             highest_cutoff: AtomicU64::new(0),
+            has_hidden_values: AtomicBool::new(false),
             has_larger_holder: AtomicBool::new(false),
             has_unread_holder: AtomicBool::new(false),
             common,
