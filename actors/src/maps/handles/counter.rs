@@ -1,8 +1,12 @@
 //! The handle of a shared counter.
+//!
+//! Each copy adds only to its own *subtotal*. A reset leaves the subtotals alone, because a concurrent addition would
+//! restore all of a removed subtotal. It stores an *offset* beside each subtotal instead, which cancels the amount that
+//! it has seen. The two are added with wrapping, so that a reset also frees the range of a subtotal.
 
 use std::sync::Arc;
 
-use memberlist_protocol::sync::lww_map::LwwMap;
+use memberlist_protocol::sync::lww_map::{LwwMap, Write};
 use memberlist_protocol::wire::native;
 
 use super::encoding::{decode, encode};
@@ -11,6 +15,9 @@ use super::replication::replication_methods;
 use crate::maps::local_map::{LocalMap, MapOptions};
 use crate::public_types::ShareError;
 
+/// Extends the key of a subtotal to the key of its offset, which is therefore the next key.
+const OFFSET_SUFFIX: &[u8] = b"/offset";
+
 /// A replicated counter that every node can add to. Open it with
 /// [`Cluster::shared_counter_with`](crate::Cluster::shared_counter_with).
 ///
@@ -18,18 +25,15 @@ use crate::public_types::ShareError;
 ///
 /// A counter cannot have a TTL, because the contributions of different nodes would expire separately.
 ///
-/// The counter is a [`SharedMap`] with one subtotal for each process that has added to it. A subtotal remains
-/// after its process exits, so memory use grows with every restart.
-///
-/// A counter stores about 30 encoded bytes for each process that has ever added to it. To free that memory
-/// immediately, `close` the counter on each node, and add its total to a new counter. `clear` frees the
-/// memory only when the tombstones expire.
+/// A counter keeps about 200 bytes for each process that has ever added to it, and twice as much after a reset. To
+/// free that memory, `close` the counter on each node, and add its total to a new counter.
 #[derive(Clone)]
 pub struct SharedCounter {
     /// The subtotal of each copy of the counter, keyed by the copy's `writer_id`.
     subtotals: SharedMap<u64, i64>,
     /// The encoded map key under which this node stores its own subtotal of the counter.
     local_key: Arc<[u8]>,
+    local_offset_key: Arc<[u8]>,
 }
 
 impl SharedCounter {
@@ -45,8 +49,9 @@ impl SharedCounter {
     pub(crate) fn new(subtotals: SharedMap<u64, i64>) -> Result<Self, ShareError> {
         let local_map = subtotals.local_map();
         Self::check_options(&local_map.options)?;
-        let local_key = encode(&local_map.writer_id)?.into();
-        Ok(Self { subtotals, local_key })
+        let local_key = encode(&local_map.writer_id)?;
+        let local_offset_key = offset_key(&local_key).into();
+        Ok(Self { subtotals, local_key: local_key.into(), local_offset_key })
     }
 
     fn local_map(&self) -> &Arc<LocalMap> {
@@ -56,8 +61,14 @@ impl SharedCounter {
     /// Returns the sum of all additions that this node has seen. The sum saturates at the limits of `i64`.
     pub fn get(&self) -> i64 {
         let entries: Vec<_> = self.local_map().read(|map| map.entries().collect());
-        let subtotals = entries.iter().filter_map(|entry| decode::<i64>(self.local_map(), entry.value()?));
-        let sum: i128 = subtotals.map(i128::from).sum();
+        let mut sum = 0;
+        let mut entries = entries.iter().peekable();
+        while let Some(subtotal) = entries.find(|entry| is_subtotal(entry)) {
+            let offset =
+                entries.next_if(|entry| entry.key().strip_suffix(OFFSET_SUFFIX) == Some(subtotal.key()));
+            let offset = offset.map_or(0, |offset| self.amount(offset));
+            sum += i128::from(self.amount(subtotal).wrapping_add(offset));
+        }
         sum.clamp(i64::MIN.into(), i64::MAX.into()) as i64
     }
 
@@ -67,28 +78,49 @@ impl SharedCounter {
     /// The same errors as [`SharedMap::insert`].
     pub fn add(&self, number: i64) -> Result<(), ShareError> {
         self.local_map().write(&self.local_key, |map| {
-            let old_subtotal = self.local_subtotal(map).unwrap_or(0);
-            let new_subtotal = old_subtotal.saturating_add(number);
-            encode(&new_subtotal).ok()
+            let offset = stored_amount(map, &self.local_offset_key).unwrap_or(0);
+            let count =
+                stored_amount(map, &self.local_key).map_or(0, |subtotal| subtotal.wrapping_add(offset));
+            encode(&count.saturating_add(number).wrapping_sub(offset)).ok()
         })
     }
 
-    fn local_subtotal(&self, map: &LwwMap) -> Option<i64> {
-        let write = map.get(&self.local_key)?;
-        native::decode_payload(write.value()?).ok()
-    }
-
-    /// Resets the counter to zero on every node that has it open. To count by period, prefer a new counter for each
-    /// period, such as `visits/2027-01`, because a reset is not exact.
-    ///
-    /// Several nodes may reset the counter concurrently. If a node adds to the counter before it receives the reset,
-    /// all of that node's earlier additions survive the reset.
+    /// Resets the counter on every node that has it open, by cancelling all additions that this node has seen.
+    /// Concurrent additions still count. Several nodes may reset the counter concurrently.
     ///
     /// # Errors
-    /// Returns the same errors as [`SharedMap::remove`].
+    /// Returns the same errors as [`SharedMap::insert`].
     pub fn clear(&self) -> Result<(), ShareError> {
-        self.subtotals.clear()
+        let local_map = self.local_map();
+        local_map.ensure_writable()?;
+
+        // A concurrent reset by 0.1.7 would remove the subtotals but not their offsets, and leave a negative sum.
+        if local_map.node().core.runs_baseline(None) {
+            return local_map.clear();
+        }
+
+        for subtotal in local_map.entries().into_iter().filter(is_subtotal) {
+            let offset = encode(&self.amount(&subtotal).wrapping_neg())?;
+            local_map.write_beside(&subtotal, &offset_key(subtotal.key()), &offset)?;
+        }
+        Ok(())
+    }
+
+    fn amount(&self, entry: &Write) -> i64 {
+        entry.value().and_then(|value| decode(self.local_map(), value)).unwrap_or(0)
     }
 }
 
 replication_methods!(SharedCounter);
+
+fn is_subtotal(entry: &Write) -> bool {
+    !entry.key().ends_with(OFFSET_SUFFIX)
+}
+
+fn offset_key(subtotal_key: &[u8]) -> Vec<u8> {
+    [subtotal_key, OFFSET_SUFFIX].concat()
+}
+
+fn stored_amount(map: &LwwMap, key: &[u8]) -> Option<i64> {
+    native::decode_payload(map.get(key)?.value()?).ok()
+}

@@ -92,6 +92,24 @@ impl LocalMap {
         })
     }
 
+    /// Stores a `value` that was derived from `source`, with the timestamp of `source`. The value from the latest source
+    /// therefore wins. `source` is pushed first, because a peer that lacks it would misread the value.
+    pub(crate) fn write_beside(&self, source: &Write, key: &[u8], value: &[u8]) -> Result<(), ShareError> {
+        self.update(|contents, _| {
+            self.check_writable(contents)?;
+            let current = contents.map.get(key);
+            if current.is_some_and(|current| current.value().is_some() && current.time() >= source.time()) {
+                return Ok(());
+            }
+            contents.log.push(source.shared_key(), &contents.map);
+            self.set(contents, key, Some(value), source.time())
+        })
+    }
+
+    pub(crate) fn ensure_writable(&self) -> Result<(), ShareError> {
+        self.check_writable(&self.contents())
+    }
+
     fn check_size(&self, key: &[u8], value: Option<&[u8]>) -> Result<(), ShareError> {
         let len = OVERHEAD + key.len() + value.map_or(0, <[u8]>::len);
         let max = MAX_ENTRY_SIZE.min(self.node().shared.max_message() / 4);
