@@ -1,8 +1,8 @@
 //! A last-write-wins map of bytes: the CRDT behind shared maps, sets, cells and counters.
 //!
 //! The map stores the latest [`Write`] for each key. A removal is a tombstone: a write without a value, which
-//! overrides older values until it [expires](LwwMap::expire). Merging is commutative, associative and
-//! idempotent, so replicas that have merged the same writes are equal.
+//! overrides older values until it is [old](LwwMap::age_tombstones) and dropped. Merging is commutative, associative
+//! and idempotent, so replicas that have merged the same writes are equal.
 //!
 //! Replicas find their differences by comparing digests. Each write is assigned to a bucket by its hash, and
 //! a [`Digest`] contains the sum of the hashes in each bucket.
@@ -14,7 +14,7 @@
 
 use std::collections::BTreeSet;
 use std::hash::Hasher;
-use std::ops::{Bound, Deref};
+use std::ops::Deref;
 
 use ecow::EcoBytes;
 use serde::{Deserialize, Serialize};
@@ -28,6 +28,7 @@ use self::table::{Slot, Table};
 mod comparison;
 pub mod eviction;
 mod memory;
+mod old_tombstones;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -184,7 +185,11 @@ pub struct LwwMap {
     indexes_values: bool,
     /// The expiry cutoff. Writes with an earlier timestamp have been dropped and are rejected.
     expired_before: u64,
+    /// Tombstones with an earlier timestamp are [old](Self::age_tombstones).
+    old_before: u64,
+    /// The totals of all writes except the old tombstones.
     totals: Totals,
+    old_totals: Totals,
     /// The additional state of an [evicting](Self::evicting) map.
     eviction: Option<Box<Eviction>>,
 }
@@ -198,7 +203,7 @@ impl PartialEq for LwwMap {
 
 impl Eq for LwwMap {}
 
-/// Running totals over all entries of a map, such as their size and checksum.
+/// Running totals over some entries of a map, such as their size and checksum.
 #[derive(Clone, Debug, Default)]
 struct Totals {
     usage: Usage,
@@ -256,7 +261,7 @@ impl LwwMap {
 
     /// Returns the number of keys that have a value.
     pub fn len(&self) -> usize {
-        self.entries.len() - self.totals.tombstones
+        self.entries.len() - self.tombstones()
     }
 
     /// Returns `true` if no key has a value.
@@ -266,12 +271,12 @@ impl LwwMap {
 
     /// Returns the number of tombstones.
     pub fn tombstones(&self) -> usize {
-        self.totals.tombstones
+        self.totals.tombstones + self.old_totals.tombstones
     }
 
     /// Returns the total [size](Write::size) of all values and tombstones, in bytes.
     pub fn size(&self) -> usize {
-        self.totals.usage.size
+        self.totals.usage.size + self.old_totals.usage.size
     }
 
     /// Returns an upper bound on the map's heap memory in bytes, including spare capacity, the time index and
@@ -280,7 +285,7 @@ impl LwwMap {
     /// This method runs in constant time. Removing a key never increases the result.
     pub fn memory(&self) -> usize {
         let eviction_memory = if self.eviction.is_some() { self.entries.len() * EXTRA_MEMORY } else { 0 };
-        self.totals.usage.memory(self.indexes_values) + eviction_memory
+        self.totals.usage.plus(self.old_totals.usage).memory(self.indexes_values) + eviction_memory
     }
 
     /// Returns the expiry cutoff, in microseconds since the Unix epoch. This replica has dropped all writes
@@ -289,12 +294,13 @@ impl LwwMap {
         self.expired_before
     }
 
-    /// Returns the time of the oldest write in an [expiring](Self::expiring) map, or of the oldest tombstone
-    /// in any other map.
+    /// Returns the time of the oldest write in an [expiring](Self::expiring) map, or of the oldest recent
+    /// tombstone in any other map.
     pub fn oldest_indexed(&self) -> Option<u64> {
         match &self.eviction {
             Some(eviction) => eviction.oldest(),
-            None => self.by_time.first().map(|(time, _)| *time),
+            None if self.old_totals.tombstones == 0 => self.by_time.first().map(|(time, _)| *time),
+            None => self.indexed_between(self.old_before, u64::MAX).next().map(|(time, _)| *time),
         }
     }
 
@@ -383,7 +389,7 @@ impl LwwMap {
     ///
     /// # Errors
     /// Returns [`NoRoom`] and leaves the map unchanged if its memory would grow by more than `room` bytes.
-    /// Removing a key that has a value never fails.
+    /// Old tombstones count as free memory. Removing a key that has a value never fails.
     pub fn apply(&mut self, write: Write, room: usize) -> Result<Applied, NoRoom> {
         let slot = self.entries.find(&write.key);
         self.apply_at(slot, write, room)
@@ -435,8 +441,11 @@ impl LwwMap {
         version: &Version,
         room: usize,
     ) -> Result<(), NoRoom> {
-        let freed = current.map_or_else(Usage::default, |current| Usage::of(key, current));
-        let added = Usage::of(key, version);
+        let usage = |version: &Version| {
+            if self.is_old(version) { Usage::default() } else { Usage::of(key, version) }
+        };
+        let freed = current.map_or_else(Usage::default, usage);
+        let added = usage(version);
         let before = self.totals.usage;
         let after = before.minus(freed).plus(added);
 
@@ -447,7 +456,7 @@ impl LwwMap {
     /// Adds a write to the totals and the indexes. Only the writes of an evicting map have a `rank`.
     fn track(&mut self, key: &EcoBytes, version: &Version, rank: Option<Rank>) {
         let hash = version.hash(key);
-        self.totals.add(key, version, hash);
+        self.totals_of(version).add(key, version, hash);
 
         if let Some(eviction) = &mut self.eviction
             && let Some(rank) = rank
@@ -464,11 +473,16 @@ impl LwwMap {
         // An evicting map returns the hash that it has stored in its index, which saves computing it again.
         let stored_hash = self.eviction.as_mut().and_then(|eviction| eviction.remove(key, version));
         let hash = stored_hash.unwrap_or_else(|| version.hash(key));
-        self.totals.subtract(key, version, hash);
+        let totals = if self.is_old(version) { &mut self.old_totals } else { &mut self.totals };
+        totals.subtract(key, version, hash);
 
         if self.belongs_in_time_index(version) {
             self.by_time.remove(&(version.time, key.clone()));
         }
+    }
+
+    fn totals_of(&mut self, version: &Version) -> &mut Totals {
+        if self.is_old(version) { &mut self.old_totals } else { &mut self.totals }
     }
 
     fn belongs_in_time_index(&self, version: &Version) -> bool {
@@ -485,7 +499,7 @@ impl LwwMap {
         let (key, version) = self.entries.remove(key)?;
         let stored_hash = self.eviction.as_mut().and_then(|eviction| eviction.remove(&key, &version));
         let hash = stored_hash.unwrap_or_else(|| version.hash(&key));
-        self.totals.subtract(&key, &version, hash);
+        self.totals_of(&version).subtract(&key, &version, hash);
 
         if self.belongs_in_time_index(&version) {
             self.by_time.remove(&(version.time, key));
@@ -501,26 +515,6 @@ impl LwwMap {
         } else if self.size() >= CACHE_SUMS_FROM && self.totals.sums.is_empty() {
             self.totals.sums = self.sums(BUCKETS);
         }
-    }
-
-    /// Drops the tombstones older than `before`. Afterwards, a removed value can reappear if it is merged
-    /// from a replica that missed the removal.
-    pub fn expire(&mut self, before: u64) {
-        // The loop changes the index, so it keeps a cursor instead of an iterator.
-        let mut cursor = Bound::Unbounded;
-        while let Some((time, key)) = self.by_time.range((cursor, Bound::Unbounded)).next().cloned()
-            && time < before
-        {
-            let has_only_tombstones_indexed = !self.indexes_values;
-            if has_only_tombstones_indexed || self.has_tombstone(&key) {
-                self.take(&key);
-            }
-            cursor = Bound::Excluded((time, key));
-        }
-    }
-
-    fn has_tombstone(&self, key: &[u8]) -> bool {
-        self.entries.get(key).is_some_and(|(_, version)| version.is_tombstone())
     }
 
     /// Drops all values and tombstones older than `before`, and rejects such writes from then on.

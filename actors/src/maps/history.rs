@@ -1,7 +1,7 @@
 //! Prevents removed entries from reappearing when a map is restored from an old file.
 //!
 //! Peers may remove entries after the file was saved. If the file is older than the tombstone retention
-//! period, the tombstones of those entries may have expired too. Entries from such a file are therefore
+//! period, peers may have dropped the tombstones of those entries. Entries from such a file are therefore
 //! marked as *provisional*. They stay provisional in every copy that receives them. A comparison with a more
 //! recent copy decides whether they are kept or dropped.
 //!

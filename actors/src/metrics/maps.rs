@@ -15,8 +15,8 @@ pub struct MapMetrics {
     pub bytes: u64,
     /// The size limit that applies to `budget_used`, in bytes. This is the map's `max_bytes` option.
     pub budget: u64,
-    /// The number of bytes of `budget` that are in use. This equals `bytes`, but for the sessions of a session
-    /// store, it excludes the entries that are evicted first.
+    /// The number of bytes of `budget` that are in use. This is `bytes` without what gives way to new
+    /// entries: the tombstones that are older than `dead_retention`, and the sessions that are evicted first.
     pub budget_used: u64,
     /// The number of other members that are known to have the map open.
     pub holders: u64,

@@ -4,7 +4,8 @@
 //! of the hashes in each bucket. The other replica responds with its writes in the buckets whose sums differ.
 //!
 //! Replicas expire and evict old writes at different moments. A comparison can therefore *leave out* the
-//! writes before a time `since`, and the writes before the [`Cutoffs`] of an evicting map.
+//! writes before a time `since`, and the writes before the [`Cutoffs`] of an evicting map. It always leaves
+//! out the old tombstones.
 
 use ecow::EcoBytes;
 use serde::{Deserialize, Serialize};
@@ -26,7 +27,7 @@ const MAX_SCANNED: usize = 4 * MAX_LEFT_OUT;
 const BUCKET_FACTOR: usize = 4;
 
 /// A summary of a map, consisting of the sum of the write hashes in each bucket. The default digest matches
-/// no map, so comparing with it yields all writes.
+/// no map, so comparing with it yields all writes, including the old tombstones.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digest(pub(super) Vec<u64>);
 
@@ -74,7 +75,8 @@ impl LwwMap {
             let cutoffs = cutoffs.max(Cutoffs::written_before(since));
             Box::new(self.before_cutoffs(cutoffs).map(|(_, hash)| hash))
         } else {
-            Box::new(self.older_than(since).map(|(key, version)| version.hash(key)))
+            let left_out = self.older_than(since).filter(|(_, version)| !self.is_old(version));
+            Box::new(left_out.map(|(key, version)| version.hash(key)))
         }
     }
 
@@ -86,7 +88,8 @@ impl LwwMap {
 
     /// Like [`digest`](Self::digest), but leaves out the writes before `since` or `cutoffs`.
     pub fn digest_within(&self, since: u64, cutoffs: Cutoffs, max_buckets: usize) -> Digest {
-        let write_count = self.entries.len() - self.left_out_hashes(since, cutoffs).count();
+        let write_count =
+            self.len() + self.recent_tombstones() - self.left_out_hashes(since, cutoffs).count();
 
         // The number of buckets must be a power of two, so the ideal is rounded up and the limit is rounded
         // down.
@@ -102,7 +105,7 @@ impl LwwMap {
         let mut sums = vec![0_u64; bucket_count];
         let cached_sums = &self.totals.sums;
         if cached_sums.is_empty() {
-            for (key, version) in self.entries.unordered() {
+            for (key, version) in self.entries.unordered().filter(|(_, version)| !self.is_old(version)) {
                 add_to_bucket(&mut sums, version.hash(key));
             }
         } else {
@@ -158,8 +161,10 @@ impl LwwMap {
         let is_before_cutoffs = |version: &Version| {
             self.eviction.as_ref().is_some_and(|eviction| eviction.excludes(&cutoffs, version))
         };
+        let wants_all = other.0.is_empty();
         self.collect_page(after, max_size, |key, version| {
-            version.time >= since && is_in_differing_bucket(key, version) && !is_before_cutoffs(version)
+            let is_compared = version.time >= since && (wants_all || !self.is_old(version));
+            is_compared && is_in_differing_bucket(key, version) && !is_before_cutoffs(version)
         })
     }
 

@@ -130,17 +130,63 @@ fn write_outranks_one_from_a_clock_that_is_ahead() {
 }
 
 #[test]
-fn tombstone_blocks_older_values_until_it_expires() {
+fn tombstone_blocks_older_values_until_it_is_old_and_dropped() {
     let mut map = LwwMap::default();
     let value = put(&mut map, b"k", Some(b"v"), 10);
     put(&mut map, b"k", None, 20);
     put(&mut map, b"again", None, 11);
     let again = put(&mut map, b"again", Some(b"v"), 12);
-    map.expire(20);
+    map.age_tombstones(20, usize::MAX);
+    map.drop_old_tombstones(0);
+    assert_eq!((map.len(), map.recent_tombstones()), (1, 1));
+
+    map.age_tombstones(21, usize::MAX);
     assert_eq!(map.merge(value, usize::MAX), Ok(false));
-    assert_eq!((map.len(), map.tombstones()), (1, 1));
-    map.expire(21);
-    assert_eq!(map, map_of([again]), "the tombstone has expired");
+    map.drop_old_tombstones(0);
+    assert_eq!(map, map_of([again]));
+}
+
+#[test]
+fn comparison_treats_old_tombstones_as_absent() {
+    for seed in 0..50 {
+        let rng = &mut Xoshiro256PlusPlus::seed_from_u64(seed);
+        let mut map = LwwMap::default();
+        // Half of the maps are large enough to cache their bucket sums.
+        put(&mut map, b"padding", Some(&vec![0; seed as usize % 2 * super::CACHE_SUMS_FROM]), 0);
+        for _ in 0..5 {
+            merge_all(&mut map, random_writes(rng));
+            let before = rng.random_range(0..7);
+            while map.old_before() != before {
+                map.age_tombstones(before, 1);
+            }
+
+            let mut expected =
+                map_of(map.writes().filter(|write| write.value().is_some() || write.time() >= before));
+            let since = rng.random_range(0..7);
+            let summary = |map: &LwwMap| {
+                let digest = map.digest_within(since, Default::default(), usize::MAX);
+                (digest, map.checksum(), map.len(), map.needed_memory(), map.oldest_indexed())
+            };
+            assert_eq!(summary(&map), summary(&expected), "seed {seed}");
+            assert_eq!(pull(&mut expected, &map, 100), 0, "seed {seed}");
+            assert_eq!(merged(&LwwMap::default(), &map), expected, "seed {seed}");
+            assert!(
+                map.writes().eq(map.page(&super::Digest::default(), None, usize::MAX).writes),
+                "seed {seed}"
+            );
+        }
+    }
+}
+
+#[test]
+fn tombstones_age_in_limited_steps_in_both_directions() {
+    let mut map = map_of((0..10).map(|key| Write::new(&[key], None, key.into())));
+    map.age_tombstones(100, 3);
+    assert_eq!((map.old_before(), map.recent_tombstones()), (4, 6));
+    map.age_tombstones(100, 6);
+    assert_eq!((map.old_before(), map.recent_tombstones()), (100, 0));
+    map.age_tombstones(0, 3);
+    assert_eq!((map.old_before(), map.recent_tombstones()), (6, 4));
 }
 
 #[test]

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 mod bad_holders;
+mod counters;
 mod defaults;
 mod expiry;
 mod failures;
@@ -25,6 +26,8 @@ mod holders;
 mod journal;
 mod persistence;
 mod readiness;
+mod tombstones;
+mod unreadable;
 
 /// A timeout that is shorter than the push/pull interval.
 const REPLICATION_TIMEOUT: Duration = secs(1);

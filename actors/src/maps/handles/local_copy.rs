@@ -64,7 +64,7 @@ impl LocalCopy {
         self.local_map.now()
     }
 
-    /// Returns how long a tombstone is kept after its timestamp if the map has no TTL, in microseconds.
+    /// Returns the minimum lifetime of a tombstone if the map has no TTL, in microseconds.
     pub fn retention(&self) -> u64 {
         self.local_map.retention()
     }

@@ -28,14 +28,12 @@ use crate::public_types::ShareError;
 /// receiver logs the sender, and the sender's flushes fail. Once both clocks agree again, the receiver fetches the
 /// write with its original timestamp.
 ///
-/// Removing a key leaves a tombstone, which is kept for the duration of the map's TTL. If the map has no TTL,
-/// the tombstone is kept for [`Config::dead_retention`](crate::Config::dead_retention). Tombstones count
-/// towards the map's size limit. Clock skew between nodes shortens a tombstone's lifetime.
+/// Removing a key leaves a tombstone, which counts towards the map's size limit for one TTL, or for
+/// [`Config::dead_retention`](crate::Config::dead_retention) if the map has no TTL. Without a TTL, older tombstones stay
+/// in the unused part of the budget, up to a quarter of it, and the oldest are dropped first. A node that has missed a
+/// removal can bring the entry back only after the tombstone was dropped.
 ///
 /// Keys are compared by their encoding, so they must not contain `Json`, a `HashMap` or a `HashSet`.
-///
-/// Without a TTL, a node that is isolated or paused for longer than `dead_retention` can bring removed entries
-/// back. Restart such a node before it reconnects, also if the map is persistent.
 ///
 /// Holders compare checksums periodically and after a failure, and fetch the entries that differ. The log, the
 /// metrics and `memberlist doctor` report a holder that has been rejecting writes or failing to serve entries for a
@@ -142,7 +140,7 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     /// not its copy is synced. If nodes write different defaults concurrently, the same one wins on all nodes.
     ///
     /// A default does not replace a default that this copy already has. Use `insert` to change the value. A
-    /// removed key can get a default again once its tombstone has expired.
+    /// removed key can get a default again once its tombstone was dropped.
     ///
     /// The first default therefore stays, even if its release never became ready. The default of a later release
     /// can replace it only if that release writes it before its copy is synced.

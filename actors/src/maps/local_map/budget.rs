@@ -25,7 +25,7 @@ impl LocalMap {
         if self.options.eviction.is_some() {
             return self.budget() / 4;
         }
-        self.limit(writer).saturating_sub(contents.map.memory())
+        self.limit(writer).saturating_sub(contents.map.needed_memory())
     }
 
     /// Returns the maximum size, in bytes, to which a write from `writer` may grow the map.
@@ -46,16 +46,17 @@ impl LocalMap {
     /// Returns the bytes of the budget that are in use and that the map cannot free without a loss.
     pub(crate) fn budget_needed(&self, contents: &Contents) -> usize {
         // Only an evicting map has protected memory. Any other map needs all of its entries.
-        contents.map.protected_memory().unwrap_or_else(|| contents.map.memory())
+        contents.map.protected_memory().unwrap_or_else(|| contents.map.needed_memory())
     }
 
-    /// Runs `change` on the map's contents, and then evicts entries if necessary.
+    /// Runs `change` on the map's contents, and then evicts entries or old tombstones if necessary.
     pub(crate) fn with_eviction<R>(
         &self,
         contents: &mut Contents,
         change: impl FnOnce(&mut Contents) -> R,
     ) -> R {
         let result = change(contents);
+        contents.map.drop_old_tombstones(self.budget());
         if self.options.eviction.is_some() && contents.map.memory() > self.budget() {
             contents.evict(self.budget(), self.now());
         }

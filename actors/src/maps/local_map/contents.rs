@@ -162,17 +162,13 @@ impl Contents {
         });
     }
 
-    /// Removes a write that was restored from an outdated file, without leaving a tombstone.
+    /// Removes a value that was restored from an outdated file, without leaving a tombstone.
     pub(crate) fn forget(&mut self, write: &Write) {
         self.map.forget(write.key());
         // A journal cannot express a removal without a tombstone, so the next save must write all entries.
         self.unsaved_keys = None;
         self.revision += 1;
-
-        if write.value().is_some() {
-            let event = MapEvent::Removed(write.shared_key());
-            self.publish(Some(event));
-        }
+        self.publish(Some(MapEvent::Removed(write.shared_key())));
     }
 
     pub(crate) fn set_history(&mut self, history: History) {

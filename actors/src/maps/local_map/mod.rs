@@ -164,7 +164,7 @@ impl LocalMap {
         self.options.ttl.map(microseconds)
     }
 
-    /// Returns how long tombstones are kept if the map has no TTL, in microseconds.
+    /// Returns the minimum time for which tombstones are kept if the map has no TTL, in microseconds.
     pub(crate) fn retention(&self) -> u64 {
         microseconds(self.node().core.config.dead_retention)
     }
@@ -321,7 +321,7 @@ impl LocalMap {
         result
     }
 
-    /// Removes a limited number of expired writes. In a map without a TTL, only tombstones expire. Also adapts the
+    /// Removes a limited number of expired writes. In a map without a TTL, tombstones age instead. Also adapts the
     /// expiry cutoff to a clock that was set back, and forgets an offline period that is long past.
     fn expire(&self, contents: &mut Contents, now: u64) {
         let cutoff = self.ttl().map_or(0, |ttl| now.saturating_sub(ttl));
@@ -342,7 +342,7 @@ impl LocalMap {
         if self.options.ttl.is_some() {
             self.expire_entries(contents, cutoff, now);
         } else {
-            self.expire_tombstones(contents, now);
+            self.age_tombstones(contents, now);
         }
     }
 
@@ -364,15 +364,14 @@ impl LocalMap {
         }
     }
 
-    fn expire_tombstones(&self, contents: &mut Contents, now: u64) {
+    fn age_tombstones(&self, contents: &mut Contents, now: u64) {
         // A copy from an old file has a gap in its history. Its tombstones do not age beyond the file's last sync,
         // because other old files may still contain the removed entries.
         let last_sync = contents.history.gap.map_or(now, |gap| gap.last_sync);
         let cutoff = last_sync.saturating_sub(self.retention());
 
-        let limited_cutoff = contents.map.limit_expiry(cutoff, MAX_CHANGED_PER_LOCK);
-        contents.has_expiry_backlog = limited_cutoff < cutoff;
-        contents.map.expire(limited_cutoff);
+        contents.map.age_tombstones(cutoff, MAX_CHANGED_PER_LOCK);
+        contents.has_expiry_backlog = contents.map.old_before() != cutoff;
     }
 
     /// Frees the map's contents, and stops the map's watchers and background tasks.

@@ -113,7 +113,7 @@ impl MapOptions {
     /// A canary with a larger budget therefore fails only its own writes, and two full copies that meet after a
     /// partition both stay readable. The node logs a warning when a budget is 80 % full.
     ///
-    /// The default is 80 MiB. A budget of 8 MiB has space for the tombstones of about 250,000 short keys.
+    /// The default is 80 MiB. That is enough to remove about 450,000 short keys within `dead_retention`.
     pub fn max_bytes(self, max_bytes: usize) -> Self {
         Self { max_bytes, ..self }
     }
@@ -144,22 +144,13 @@ impl MapOptions {
     ///
     /// # Old files
     ///
-    /// A file that is older than `dead_retention` may contain entries that have since been removed. The
-    /// [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/services/shared-values.md#old-files)
-    /// says when to delete such a file.
+    /// A file may contain entries that were removed while its node was down. The tombstones of the other holders
+    /// remove those entries again.
     ///
-    /// The file records its *last sync*, when this copy was last in sync with all other holders. A node that runs
-    /// without a peer is not in sync. If the last sync was more than `dead_retention` ago, the other holders may
-    /// have discarded the tombstones of keys that were removed since.
-    ///
-    /// - Entries from before the last sync are then *provisional*, and are visible to reads. If a more up-to-date
-    ///   holder lacks the key of such an entry, the node drops the entry, logs the drop and counts it as
-    ///   `expired_write`. A map with a TTL has no provisional entries, because an entry never outlives its
-    ///   tombstone.
-    /// - Entries from after the last sync are always kept, because a running holder may never have received them.
-    ///   Such an entry comes back if it was removed during the downtime. The last sync does not advance for up to
-    ///   `dead_retention` while a former holder's name is absent, and after a restart with writes that no peer had.
-    /// - Entries can also come back if the copies have run apart for longer than `dead_retention`.
+    /// The holders may have dropped such a tombstone if the file's *last sync* with all holders was more than
+    /// `dead_retention` ago. Entries from before the last sync are then *provisional*, and are visible to reads. If a
+    /// more up-to-date holder lacks the key of such an entry, the node drops the entry, logs the drop and counts it as
+    /// `expired_write`. Later entries are kept, because a running holder may never have received them.
     pub fn persist(self, path: impl Into<PathBuf>) -> Self {
         Self { file: Some(File::Disk(path.into())), ..self }
     }

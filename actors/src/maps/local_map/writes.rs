@@ -5,7 +5,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use memberlist_protocol::internal::lock;
-use memberlist_protocol::sync::lww_map::{Applied, Digest, LwwMap, NoRoom, OVERHEAD, Page, Write};
+use memberlist_protocol::sync::lww_map::{Applied, Digest, Key, LwwMap, NoRoom, OVERHEAD, Page, Write};
 
 use super::budget::Writer;
 use super::contents::{Contents, Phase};
@@ -126,15 +126,15 @@ impl LocalMap {
         let unlimited = usize::MAX;
         let mut scratch = if self.options.ttl.is_some() { LwwMap::expiring() } else { LwwMap::default() };
         for (key, _) in changes {
-            if let Some(write) = self.read(|map| map.get(key)) {
+            if let Some(write) = self.read(|map| map.get(key).filter(|write| !map.is_old_tombstone(write))) {
                 let _ = scratch.apply(write, unlimited);
             }
         }
 
         // The scratch map may grow by as much as the real map has free.
         let contents = self.contents();
-        let free_bytes = self.budget().saturating_sub(contents.map.memory());
-        let tombstones = contents.map.tombstones();
+        let free_bytes = self.budget().saturating_sub(contents.map.needed_memory());
+        let tombstones = contents.map.recent_tombstones();
         drop(contents);
         let max_scratch_size = scratch.memory().saturating_add(free_bytes);
 
@@ -247,7 +247,7 @@ impl LocalMap {
             Ok(_) => Ok(()),
             Err(NoRoom(_)) => {
                 self.node().core.counters.count_drop(DropReason::Unshared);
-                Err(ShareError::Full { max: self.budget(), tombstones: contents.map.tombstones() })
+                Err(ShareError::Full { max: self.budget(), tombstones: contents.map.recent_tombstones() })
             }
         }
     }
@@ -271,6 +271,13 @@ impl LocalMap {
                     continue;
                 }
 
+                // No comparison shows the peer that it lacks an old tombstone, so the tombstone is pushed again.
+                if let Some(key) = overriding_old_tombstone(&write, &contents.map) {
+                    contents.log.push(key, &contents.map);
+                    self.schedule();
+                    continue;
+                }
+
                 match self.apply(contents, write) {
                     Ok(Applied::Outdated) => {}
                     Ok(Applied::Expired) => merged.expired += 1,
@@ -281,6 +288,15 @@ impl LocalMap {
         });
         merged
     }
+}
+
+/// Returns the key of a peer's value, if an old tombstone overrides that value.
+fn overriding_old_tombstone(write: &Write, map: &LwwMap) -> Option<Key> {
+    if write.value().is_none() || write.time() >= map.old_before() {
+        return None;
+    }
+    let current = map.get(write.key())?;
+    (map.is_old_tombstone(&current) && current.time() > write.time()).then(|| current.shared_key())
 }
 
 /// Returns whether the timestamp of a peer's write is too far in the future.

@@ -402,7 +402,10 @@ impl Puller {
             }
             contents.checksum_within(common.since, common.cutoffs)
         });
-        if checksum == common.peer_checksum && !is_outdated {
+        // A copy takes over the origin of an older copy after one pull, so this holds only once.
+        let old_before = self.map.local.contents().map.old_before();
+        let inherits_tombstones = peer.history.origin < history.origin.min(old_before);
+        if checksum == common.peer_checksum && !is_outdated && !inherits_tombstones {
             return Ok(false);
         }
 
@@ -412,6 +415,7 @@ impl Puller {
             cutoffs: common.cutoffs,
             trusts_timestamps,
             lists_keys: is_outdated,
+            inherits_tombstones,
         };
         let fetch_page = async |digest, after| {
             let request = self.page_request(peer, transfer.since, digest, after);

@@ -77,6 +77,8 @@ pub(super) struct Transfer {
     /// Whether to fetch all of the peer's keys. The full list is needed to verify entries that were restored
     /// from an outdated file.
     pub(super) lists_keys: bool,
+    /// Whether to fetch the peer's old tombstones, which no comparison covers.
+    pub(super) inherits_tombstones: bool,
 }
 
 impl Puller {
@@ -142,7 +144,7 @@ impl Puller {
     /// Returns the summary of this node's copy from which the peer determines the writes to send.
     fn digest_for(&self, peer: &NodeId, transfer: &Transfer) -> Digest {
         // The empty digest requests all writes.
-        if transfer.lists_keys {
+        if transfer.lists_keys || transfer.inherits_tombstones {
             return Digest::default();
         }
 
@@ -197,8 +199,8 @@ impl Puller {
         }
     }
 
-    /// Removes the writes before the time `before` whose keys the peer lacks, one page at a time. Returns how many
-    /// of them had a value.
+    /// Removes the values before the time `before` whose keys the peer lacks, one page at a time. Returns their
+    /// number.
     async fn forget_unconfirmed_writes(&self, before: u64, peer_keys: &PeerKeys) -> usize {
         let _sweeping = self.provisional_sweeps.clone();
 
@@ -209,7 +211,7 @@ impl Puller {
                 let Page { mut writes, next } =
                     contents.map.page(&Digest::default(), cursor.as_deref(), MAX_PAGE_BYTES);
                 writes.retain(|write| is_unconfirmed(write, before, peer_keys));
-                dropped += writes.iter().filter(|write| write.value().is_some()).count();
+                dropped += writes.len();
                 self.map.local.with_eviction(contents, |contents| {
                     for write in &writes {
                         contents.forget(write);
@@ -225,11 +227,13 @@ impl Puller {
     }
 }
 
-/// Returns whether a write was restored from before the time `before`, and the peer lacks its key.
+/// Returns whether a value was restored from before the time `before`, and the peer lacks its key.
 fn is_unconfirmed(write: &Write, before: u64, peer_keys: &PeerKeys) -> bool {
     // A default value has the earliest timestamp, but may just have been written.
     let restored_times = DEFAULT_TIME + 1..before;
-    restored_times.contains(&write.time()) && !peer_keys.contains_key(&write.shared_key())
+    write.value().is_some()
+        && restored_times.contains(&write.time())
+        && !peer_keys.contains_key(&write.shared_key())
 }
 
 #[cfg(test)]

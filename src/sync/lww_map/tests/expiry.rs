@@ -81,8 +81,10 @@ fn step(rng: &mut Xoshiro256PlusPlus, map: &mut LwwMap, model: &mut Model, now: 
     let time = now.saturating_sub(age);
     match rng.random_range(0..60) {
         0 => expire_writes_in_both(map, model, time),
-        1 => {
-            map.expire(time);
+        1 if !map.indexes_values => {
+            map.age_tombstones(time, usize::MAX);
+            map.drop_old_tombstones(0);
+            map.age_tombstones(0, usize::MAX);
             model.writes.retain(|_, (written, value)| *written >= time || value.is_some());
         }
         2 => {

@@ -22,6 +22,18 @@ fn in_file(store: &MemoryStore) -> MapOptions {
     MapOptions::new().persist_in_memory(store.clone())
 }
 
+/// With this budget, [`remove_without_trace`] works.
+const SMALL_BUDGET: usize = 32 << 10;
+
+/// Removes a key, and then so many further keys that its tombstone is dropped once it is old.
+async fn remove_without_trace(map: &SharedMap<u32, u32>, key: u32) {
+    map.remove(&key).unwrap();
+    sleep(ms(1)).await;
+    for key in 1000..1100 {
+        map.remove(&key).unwrap();
+    }
+}
+
 /// Starts a node that joins `seeds`, and opens the map on it.
 async fn start(
     world: &World,
@@ -85,11 +97,11 @@ fn entries_of_an_old_file_are_served_until_a_fresher_holder_lacks_them() {
     paused(async {
         let (world, disk) = (new_world(), MemoryStore::new());
         let (stale, map) = start(&world, 0, &[], in_file(&disk)).await;
-        let (_fresh, on_fresh) = start(&world, 1, &[0], MapOptions::new()).await;
+        let (_fresh, on_fresh) = start(&world, 1, &[0], MapOptions::new().max_bytes(SMALL_BUDGET)).await;
         (1..=2).for_each(|key| map.insert(key, key).unwrap());
         stale.leave(secs(5)).await.unwrap();
         stale.shutdown().await;
-        on_fresh.remove(&1).unwrap();
+        remove_without_trace(&on_fresh, 1).await;
         sleep(secs(2 * RETENTION)).await;
 
         // The entries stay provisional in the copy of a node that has no file.
@@ -142,14 +154,15 @@ fn empty_file_still_proves_that_an_old_entry_was_removed() {
     paused(async {
         let (world, disks) = (new_world(), [MemoryStore::new(), MemoryStore::new()]);
         let (a, on_a) = start(&world, 0, &[], in_file(&disks[0])).await;
-        let (b, on_b) = start(&world, 1, &[0], in_file(&disks[1])).await;
+        let options = in_file(&disks[1]).max_bytes(SMALL_BUDGET);
+        let (b, on_b) = start(&world, 1, &[0], options.clone()).await;
         on_a.insert(1, 1).unwrap();
         a.leave(secs(5)).await.unwrap();
         a.shutdown().await;
-        on_b.remove(&1).unwrap();
+        remove_without_trace(&on_b, 1).await;
         sleep(secs(2 * RETENTION)).await;
         b.shutdown().await;
-        let (_b, on_b) = start(&world, 1, &[], in_file(&disks[1])).await;
+        let (_b, on_b) = start(&world, 1, &[], options).await;
         let (_a, on_a) = start(&world, 0, &[1], in_file(&disks[0])).await;
         sleep(secs(60)).await;
         assert!(on_a.is_empty() && on_b.is_empty());
@@ -160,13 +173,13 @@ fn empty_file_still_proves_that_an_old_entry_was_removed() {
 fn restart_after_a_long_isolation_keeps_its_own_writes_and_restores_no_removed_entry() {
     paused(async {
         let (world, disk) = (new_world(), MemoryStore::new());
-        let (_other, on_other) = start(&world, 1, &[], MapOptions::new()).await;
+        let (_other, on_other) = start(&world, 1, &[], MapOptions::new().max_bytes(SMALL_BUDGET)).await;
         let (isolated, map) = start(&world, 0, &[1], in_file(&disk)).await;
         map.insert(1, 1).unwrap();
         assert!(map.flush(secs(5)).await.is_complete());
         sleep(secs(1)).await;
         world.network.partition(&[addr(0)], &[addr(1)]);
-        on_other.remove(&1).unwrap();
+        remove_without_trace(&on_other, 1).await;
         map.insert(2, 2).unwrap();
         sleep(secs(2 * RETENTION)).await;
         isolated.shutdown().await;
