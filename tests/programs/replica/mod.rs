@@ -1,7 +1,7 @@
 //! One replica of an application that uses shared values, keyed actors, jobs and Raft.
 //!
 //! ```text
-//! replica --name NAME --bind ADDR --config FILE [--join SEED] [--state json]
+//! replica --name NAME --bind ADDR --config FILE [--join SEED] [--state json] [--retention short]
 //!     [--voters NAME,NAME,.. --raft-dir DIR]
 //! ```
 //!
@@ -56,6 +56,7 @@ enum Command {
         replaces: Option<String>,
     },
     ReadShared,
+    ClearCounter,
     /// Sends entries to the only peer.
     SendEntries,
     ReadInbox,
@@ -123,6 +124,7 @@ impl Replica {
         Ok(match command {
             Command::WriteShared { label, replaces } => json!(self.shared.write(label, replaces)?),
             Command::ReadShared => self.shared.read(),
+            Command::ClearCounter => json!(self.shared.clear_counter()?),
             Command::SendEntries => json!(entries::send_all_ways(&self.node).await?),
             Command::BroadcastAndExit => {
                 entries::broadcast(&self.node, 5).await?;
@@ -180,8 +182,12 @@ fn input_lines() -> mpsc::UnboundedReceiver<String> {
 pub async fn main() -> Result<()> {
     warnings::collect();
     let name = option("--name").ok_or("--name is missing")?;
+    let mut config = settings()?;
+    if option("--retention").is_some() {
+        config.dead_retention = Duration::from_millis(100);
+    }
     let node = Cluster::builder(&name)
-        .config(settings()?)
+        .config(config)
         .bind_addr(option("--bind").ok_or("--bind is missing")?)
         .seeds(option("--join").unwrap_or_default())
         .start()

@@ -21,6 +21,8 @@ pub enum Action {
     /// Returns the sorted keys of the entries that have the expected value.
     Read,
     OpenWithTtl,
+    /// Returns the number of tombstones, and the bytes that do not count towards the budget.
+    Tombstones,
     /// Returns whether the flush was complete, and the names of the holders that confirmed it.
     Flush,
 }
@@ -59,6 +61,10 @@ impl Sessions {
             Action::OpenWithTtl => {
                 let options = MapOptions::new().ttl(Duration::from_hours(1));
                 keep(node.shared_map_with(NAME, options).await?)?;
+            }
+            Action::Tombstones => {
+                let map = &node.metrics().maps[NAME];
+                return Ok(json!([map.tombstones, map.bytes - map.budget_used]));
             }
             Action::Flush => {
                 let report = map()?.flush(super::TIMEOUT).await;

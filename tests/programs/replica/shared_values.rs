@@ -39,6 +39,10 @@ impl SharedValues {
         Ok(self.counter.add(1)?)
     }
 
+    pub fn clear_counter(&self) -> Result<()> {
+        Ok(self.counter.clear()?)
+    }
+
     pub fn read(&self) -> Value {
         json!({
             "map": BTreeMap::from_iter(self.map.to_vec().into_iter().map(|(label, entry)| (label, entry.number))),

@@ -1,5 +1,5 @@
 //! Shared maps, sets, cells and counters under seeded partitions, packet loss and node replacements. All
-//! nodes must converge to the state of a single process that made all the writes.
+//! nodes must converge to the state of a single process that made all the writes. Most seeds use no option.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use actix_memberlist::{Cluster, Config, MapOptions, SharedCell, SharedCounter, S
 use memberlist_tests::campaign::{narrate, seeds};
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use rand::rngs::Xoshiro256PlusPlus;
-use rand::seq::SliceRandom;
+use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 
@@ -31,13 +31,13 @@ struct Values {
 }
 
 impl Values {
-    async fn open(node: usize, cluster: &Cluster) -> Self {
+    async fn open(node: usize, cluster: &Cluster, options: &MapOptions) -> Self {
         Self {
             node,
-            map: cluster.shared_map_with("map", MapOptions::new()).await.unwrap(),
-            set: cluster.shared_set_with("set", MapOptions::new()).await.unwrap(),
-            cell: cluster.shared_cell_with("cell", MapOptions::new()).await.unwrap(),
-            counter: cluster.shared_counter_with("counter", MapOptions::new()).await.unwrap(),
+            map: cluster.shared_map_with("map", options.clone()).await.unwrap(),
+            set: cluster.shared_set_with("set", options.clone()).await.unwrap(),
+            cell: cluster.shared_cell_with("cell", options.clone()).await.unwrap(),
+            counter: cluster.shared_counter_with("counter", options.clone()).await.unwrap(),
         }
     }
 
@@ -83,18 +83,37 @@ impl Values {
 
 async fn run(run_seed: u64) {
     let rng = &mut Xoshiro256PlusPlus::seed_from_u64(run_seed);
-    let mut world = World::new(run_seed, Config::lan()).unrecorded();
+    let mut config = Config::lan();
+    let mut options = MapOptions::new();
+    let has_options = rng.random_ratio(1, 3);
+    if has_options {
+        // Long partitions then outlast the retention of tombstones.
+        config.dead_retention = secs(20);
+        options = [options.clone().with_readiness_check(), options.max_bytes(64 << 10)]
+            .choose(rng)
+            .unwrap()
+            .clone();
+    }
+    narrate(|| format!("retention {:?}, {options:?}", config.dead_retention));
+
+    let mut world = World::new(run_seed, config).unrecorded();
     world.start(rng.random_range(2..8)).await;
     world.meet().await;
     let mut replicas = Vec::new();
     for (i, node) in world.nodes.iter().enumerate() {
-        replicas.push(Values::open(i, node).await);
+        replicas.push(Values::open(i, node, &options).await);
     }
 
     let mut model = Model::default();
     for round in 0..3 {
         replicas.shuffle(rng);
         write_during_partition(&world, &replicas, &mut model, rng).await;
+        // These nodes have no seeds, through which they would find the members that they have forgotten.
+        if has_options {
+            for values in &replicas[1..] {
+                world.join_to(values.node, replicas[0].node).await;
+            }
+        }
         wait_for_convergence(&world, &replicas, &model).await;
         for values in &replicas {
             assert_eq!(values.read(), model, "round {round}, node {}", values.node);
@@ -111,8 +130,9 @@ async fn run(run_seed: u64) {
 
         let i = world.nodes.len();
         world.add(world.builder(i).seeds(seed(replicas[0].node))).await;
-        let new = Values::open(i, &world.nodes[i]).await;
+        let new = Values::open(i, &world.nodes[i], &options).await;
         assert_eq!(new.read(), model, "round {round}: the new node");
+        assert!(world.nodes[i].readiness().is_ready(), "round {round}: {}", world.nodes[i].readiness());
         replicas.push(new);
     }
 }
@@ -135,6 +155,13 @@ async fn write_during_partition(
     world.network.set_default(Link::lossy(loss));
     world.network.partition(side, other_side);
 
+    // The resets may reach the other side only after its additions.
+    for values in replicas {
+        if rng.random_ratio(1, 4) {
+            values.counter.clear().unwrap();
+            model.counter = 0;
+        }
+    }
     for _ in 0..100 {
         let writer = &replicas[rng.random_range(0..replicas.len())];
         writer.write(model, rng);

@@ -66,6 +66,13 @@ impl Plan {
                 values.push(Settings { kind, is_persisted: rng.random(), ttls });
             }
         }
+        let uses_defaults = rng.random_ratio(1, 2);
+        if uses_defaults {
+            for settings in &mut values {
+                *settings = Settings { kind: settings.kind, is_persisted: false, ttls: [None; 2] };
+            }
+        }
+
         Self {
             values,
             opening_delay: if rng.random_ratio(1, 4) {

@@ -28,6 +28,7 @@ pub enum Version {
 pub struct Replicas {
     agents: Agents,
     running: BTreeMap<usize, Version>,
+    has_short_retention: bool,
     /// The directory for the Raft files, if the replicas are voters.
     raft_dir: Option<Directory>,
     /// The option `--state` of the next replicas. By default, they use `keep_state`.
@@ -39,6 +40,12 @@ impl Replicas {
     /// job.
     pub fn with_voters() -> Self {
         Self { raft_dir: Some(Directory::new()), ..Self::default() }
+    }
+
+    /// Makes the replicas run with a `dead_retention` of 100 ms.
+    pub fn with_short_retention(mut self) -> Self {
+        self.has_short_retention = true;
+        self
     }
 
     pub fn running(&self) -> Vec<usize> {
@@ -56,6 +63,9 @@ impl Replicas {
         let voters = REPLICAS.map(name).join(",");
         let raft_dir = self.raft_dir.as_ref().map(|dir| file(dir, number, "raft"));
         let mut options = Vec::new();
+        if self.has_short_retention {
+            options.extend(["--retention", "short"]);
+        }
         if let Some(dir) = &raft_dir {
             options.extend(["--voters", &voters, "--raft-dir", dir.to_str().unwrap()]);
         }

@@ -16,6 +16,8 @@ struct Expected {
     labels: BTreeMap<usize, String>,
     latest: Option<String>,
     writes: usize,
+    /// The writes before the latest reset of the counter.
+    cleared: usize,
 }
 
 impl Expected {
@@ -27,10 +29,17 @@ impl Expected {
         self.latest = Some(label);
     }
 
+    fn clear_counter(&mut self, replicas: &mut Replicas, number: usize) {
+        replicas.call(number, json!({ "command": "clear_counter" }));
+        self.cleared = self.writes;
+        self.wait_for_all_copies(replicas);
+    }
+
     fn wait_for_all_copies(&self, replicas: &mut Replicas) {
         let map: BTreeMap<_, _> = self.labels.values().map(|label| (label, label.len())).collect();
         let set: Vec<_> = map.keys().collect();
-        let expected = json!({ "map": map, "set": set, "cell": self.latest, "counter": self.writes });
+        let counter = self.writes - self.cleared;
+        let expected = json!({ "map": map, "set": set, "cell": self.latest, "counter": counter });
         replicas.wait_until(&format!("all copies are {expected}"), "read_shared", |copies| {
             copies.iter().all(|copy| *copy == expected)
         });
@@ -52,6 +61,7 @@ fn shared_values_survive_a_rolling_upgrade_and_a_rollback() {
             replicas.leave(number);
             replicas.start(number, version);
             expected.wait_for_all_copies(&mut replicas);
+            expected.clear_counter(&mut replicas, number);
             for writer in REPLICAS {
                 expected.write(&mut replicas, writer);
                 expected.wait_for_all_copies(&mut replicas);
@@ -192,6 +202,28 @@ fn map_replicates_from_the_release_to_the_current_code() {
 fn map_replicates_from_the_current_code_to_the_release() {
     replicate(Holder::Current, Holder::Released);
     replicate(Holder::CurrentWithTtl, Holder::Released);
+}
+
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn release_takes_over_a_map_with_old_tombstones_without_fetching_them() {
+    let mut replicas = Replicas::default().with_short_retention();
+    let mut keys = Keys::default();
+    start_holder(&mut replicas, 0, Holder::Current);
+    keys.write(&mut replicas, 0, 4_000);
+    let tombstones = || sessions(&mut replicas, 0, json!("tombstones"));
+    poll("all tombstones are old", tombstones, |state| {
+        state[0] == 1_000 && state[1].as_u64() >= Some(173_000)
+    });
+
+    start_holder(&mut replicas, 1, Holder::Released);
+    assert!(keys.is_on(&mut replicas, 1));
+    assert_eq!(sessions(&mut replicas, 1, json!("tombstones")), json!([0, 0]));
+
+    let warnings = replicas.leave(0);
+    assert!(!warnings.contains("shared value"), "{warnings}");
+    assert!(keys.is_on(&mut replicas, 1));
+    replicas.assert_all_messages_were_decoded();
 }
 
 #[test]
