@@ -120,8 +120,8 @@ async fn report(run: Run) -> Result<(), SystemTimeError> {
 
 /// Starts the application on a node. Both `main` and the tests call this function.
 async fn start(node: &Cluster) -> Result<Router, Box<dyn Error>> {
-    let sessions = ClusterSessionStore::open_with(node, SessionOptions::new().with_readiness_check()).await?;
-    let words = node.shared_set_with("words", MapOptions::new().with_readiness_check()).await?;
+    let sessions = ClusterSessionStore::open(node).await?;
+    let words = node.shared_set_with("words", MapOptions::new()).await?;
 
     let services = Services::start(node).await?;
     let limiter = services.rate_limiter("api", REQUESTS_PER_SECOND, Duration::from_secs(1)).start()?;

@@ -19,7 +19,7 @@ impl Flags {
         node: &Cluster,
         data_dir: Option<&std::path::Path>,
     ) -> Result<Self, Box<dyn Error>> {
-        let mut options = MapOptions::new().max_bytes(MAX_BYTES).with_readiness_check();
+        let mut options = MapOptions::new().max_bytes(MAX_BYTES);
         if let Some(dir) = data_dir {
             options = options.persist(dir.join("flags"));
         }

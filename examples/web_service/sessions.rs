@@ -13,7 +13,7 @@ pub(crate) async fn open(
     node: &Cluster,
     data_dir: Option<&std::path::Path>,
 ) -> Result<ClusterSessionStore, Box<dyn Error>> {
-    let mut options = SessionOptions::new().with_readiness_check();
+    let mut options = SessionOptions::new();
     if let Some(dir) = data_dir {
         options = options.persist(dir);
     }

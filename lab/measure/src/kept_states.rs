@@ -26,6 +26,9 @@ pub(crate) const HOST_WORKLOAD: &str = "keyed_host";
 const KEPT: &str = "kept";
 const PLAIN: &str = "plain";
 
+/// The name of the actors that stop after a second, so that only their kept states remain.
+const RESTING: &str = "resting";
+
 const KEYS: u64 = 1_000;
 
 /// New keys are created at this rate, so that the memory of stopped actors is reused as it is in a service.
@@ -78,13 +81,17 @@ async fn host(options: &Options) -> Result<bool, Error> {
     let node = builder.seeds(options.case.clone()).start().await?;
     let services = Services::start(&node).await?;
     let counters = |name| services.keyed(name, async |_| Ok(Counter(0))).handles::<Add>();
-    let kept = counters(KEPT).keep_state();
-    let kept = kept.idle(Duration::from_secs(1)).keep_for(Duration::from_hours(1)).start()?;
+    let kept = counters(KEPT).keep_state().start()?;
     let plain = counters(PLAIN).start()?;
+    let resting = counters(RESTING)
+        .keep_state()
+        .idle(Duration::from_secs(1))
+        .keep_for(Duration::from_hours(1))
+        .start()?;
     let _serving = node.serve(handler_fn(async move |GetStatus| {
-        let (kept, plain) = (kept.stats().unwrap_or_default(), plain.stats().unwrap_or_default());
-        let is_settled = kept.is_ready && plain.is_ready && kept.unprotected_states == 0;
-        Status { rss_kb: rss_kb(), keys: kept.keys, backups: kept.backups, is_settled }
+        let all @ [.., resting] = [&kept, &plain, &resting].map(|keyed| keyed.stats().unwrap_or_default());
+        let is_settled = all.iter().all(|stats| stats.is_ready && stats.unprotected_states == 0);
+        Status { rss_kb: rss_kb(), keys: resting.keys, backups: resting.backups, is_settled }
     }))?;
     println!("{}", node.view().local().name());
     let _ = tokio::io::stdin().read(&mut [0]).await;
@@ -170,7 +177,7 @@ async fn compare_requests(options: &Options) -> Result<bool, Error> {
 /// Gives one of two hosts `entries` keys, adds a third host, and lets the first host leave.
 async fn measure_leave(entries: u64) -> Result<bool, Error> {
     let mut client = Client::start(2).await?;
-    let counters = client.services.keys(KEPT);
+    let counters = client.services.keys(RESTING);
     let before = [client.status(0).await?, client.status(1).await?];
     // Two thirds of these keys stay on the first host when the third host joins.
     let first = client.hosts[0].1.clone();
@@ -212,9 +219,9 @@ async fn measure_leave(entries: u64) -> Result<bool, Error> {
 
 /// Returns the memory of a key whose actor is running.
 async fn running_bytes_per_key() -> Result<u64, Error> {
-    const RUNNING: u64 = 50_000;
+    const RUNNING: u64 = 100_000;
     let client = Client::start(1).await?;
-    let (counters, before) = (client.services.keys(PLAIN), client.status(0).await?);
+    let (counters, before) = (client.services.keys(KEPT), client.status(0).await?);
     concurrently(RUNNING, async |call| add(&counters, &key(call), 1).await.map(drop)).await?;
     Ok(client.status(0).await?.rss_kb.saturating_sub(before.rss_kb) * 1024 / RUNNING)
 }

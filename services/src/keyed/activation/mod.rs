@@ -287,7 +287,7 @@ impl Activation {
 
     /// Sets the flag, and updates the host's count of such actors. Returns the previous value.
     pub(crate) fn set_has_unsaved_changes(&self, has_changes: bool) -> bool {
-        // Most calls change nothing, and a load is cheaper than a swap.
+        // The flag rarely changes, and a load is cheaper than a swap.
         if self.has_unsaved_changes.load() == has_changes {
             return has_changes;
         }

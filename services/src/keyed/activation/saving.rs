@@ -29,7 +29,7 @@ const FIRST_CHECKS: u32 = 16;
 /// Encodes an actor's state, and passes the bytes to a callback.
 pub(crate) type Encode<A> = Box<dyn Fn(&A, &mut dyn FnMut(&[u8])) -> Result<(), String>>;
 
-/// What a save must know about the state from which the actor has started. It is kept only while it matters.
+/// The differences between the stored state and the actor that has started from it. They are kept only while they matter.
 pub(super) struct Baseline {
     /// The actor's text just after its start or restore, while that differs from the stored text, and until the actor
     /// changes. A save with the same text does not count as a change.

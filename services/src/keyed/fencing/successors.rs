@@ -1,8 +1,7 @@
 //! Finds out which hosts respond, before this host removes itself from the host list in the lease store. Used
 //! only in fenced placement.
 //!
-//! A listed host may have opened a slot even if it never responded. States that were handed to such a host
-//! would therefore count as outdated, and be dropped.
+//! A host that does not respond would fetch nothing, and its slots would then wait until its lease has expired.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
