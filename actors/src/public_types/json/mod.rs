@@ -16,6 +16,7 @@ pub(crate) mod fields;
 mod position;
 mod renames;
 mod tracker;
+mod tree;
 pub(crate) mod unknown;
 mod writer;
 

@@ -55,7 +55,7 @@ fn hides_names<T: DeserializeOwned + 'static>() -> bool {
     })
 }
 
-fn count_bytes(text: &[u8]) -> [u32; 256] {
+pub(super) fn count_bytes(text: &[u8]) -> [u32; 256] {
     let mut counts = [0; 256];
     for byte in text {
         counts[usize::from(*byte)] += 1;

@@ -1,209 +1,81 @@
 //! Keeps the fields of a stored text that a type does not know, so that an older release does not erase them.
 //!
-//! Three texts take part: the *stored* text, the *known* text, which the type writes after it has read the stored
-//! text, and the *new* text. A field that only the stored text has is copied into the same object of the new text.
-//! Values are copied as text, because parsing would round large numbers.
+//! serde does not reveal those fields inside tagged enums and flattened structs, so they are found by experiment: a
+//! field is unknown if the type reads the same although the field appears twice, with a nonsensical value. The fields
+//! are then *grafted* onto each text that the type writes.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::HashMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use memberlist_protocol::wire::native::{decode_payload, encode_payload};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
-use serde_json::value::RawValue;
 
 use super::position::shown_name;
+use super::renames::count_bytes;
+use super::tree::{Field, Role, Tree};
 use super::{MARKER, writer};
 use crate::supervisor::catch;
 
-/// Maximum number of field names that are tested one by one, because each test decodes the text again.
+/// Maximum number of fields that are tested one by one, because each test decodes the text again.
 const MAX_TESTS: usize = 64;
 
 /// A value that fits hardly any type.
 const MISFIT: &str = r#"[{},"",0]"#;
 
-/// A field's depth and name, which stand for that field in all elements of a collection.
-type Field = (usize, String);
-
 /// The fields of a stored [`Json`](super::Json) that its reader does not know.
 pub struct UnknownFields {
-    fields: BTreeSet<Field>,
-    stored: String,
-    known: String,
+    reader: Reader,
+    /// The reader's last text with the unknown fields, or the error if they have no place in that text.
+    latest: Result<Tree, String>,
 }
 
 impl UnknownFields {
     /// Finds the fields of an encoded `Json` that `S` does not know. Returns `None` if there are none.
     pub fn of<S: Serialize + DeserializeOwned>(stored: &[u8]) -> Option<Self> {
-        let stored = text_of(stored)?;
-        let rewrite = || writer::to_vec(&serde_json::from_str::<S>(&stored)?);
-        let known = String::from_utf8(catch(rewrite).ok()?.ok()?).ok()?;
+        let reader = Reader(|text| {
+            let rewrite = || writer::to_vec(&serde_json::from_str::<S>(text)?);
+            String::from_utf8(catch(rewrite).ok()?.ok()?).ok()
+        });
+        let text = text_of(stored)?;
+        let known_text = reader.0(&text)?;
+        // A hash map only reorders the bytes.
+        if count_bytes(known_text.as_bytes()) == count_bytes(text.as_bytes()) {
+            return None;
+        }
 
-        let accepts = |text: &str| catch(|| serde_json::from_str::<S>(text).is_ok()).unwrap_or(false);
-        let fields = ignored_fields(&stored, &known, &accepts);
-        (!fields.is_empty()).then_some(Self { fields, stored, known })
+        let mut stored = Tree::parse(&text)?;
+        let mut known = Tree::parse(&known_text)?;
+        mark_unwritten_fields(&mut stored, &mut known);
+        reader.test_fields(&mut stored, &text);
+        if !stored.has_unknown() {
+            return None;
+        }
+        let latest = graft(&stored, &mut known, Step::Restore).map(|()| known);
+        Some(Self { reader, latest })
     }
 
     /// Adds the unknown fields to the reader's `new` encoding of the value, and returns the result.
     ///
     /// # Errors
-    /// Returns the reason if an element of an array has unknown fields, and cannot be found in the new array.
+    /// Returns the reason if an unknown field has no certain place in the new value.
     pub fn add_to(&mut self, new: &[u8]) -> Result<Vec<u8>, String> {
-        let new = text_of(new).ok_or("the value is not JSON")?;
-        if new != self.known {
-            self.stored = self.merge_into(&new)?;
-            self.known = new;
-        }
+        let latest = self.latest.as_mut().map_err(|why| why.clone())?;
+        let new_text = text_of(new).ok_or("the value is not JSON")?;
+        let mut new = Tree::parse(&new_text).ok_or("the value is not JSON")?;
+        graft(latest, &mut new, Step::Change)?;
+
+        // A defaulted field may be the old name of an unknown one, and the next release would then refuse both.
+        let mut texts = [Tree::text_without_defaults, Tree::text].into_iter().map(|write| write(&new));
+        let Some(text) = texts.find(|text| self.reader.reads_alike(text, &new_text)) else {
+            return Err(refusal(new.find_unknown(|_| true)));
+        };
+        *latest = new;
 
         let mut encoded = Vec::new();
-        encode_payload(&(MARKER, &self.stored), &mut encoded)?;
+        encode_payload(&(MARKER, text), &mut encoded)?;
         Ok(encoded)
     }
-
-    fn merge_into(&self, new: &str) -> Result<String, String> {
-        let mut merge = Merge { only: Some(&self.fields), ..Merge::default() };
-        merge.value(&self.stored, &self.known, new, 0);
-        if let Some((_, name)) = &merge.endangered {
-            return Err(format!(
-                "the change would erase the field `{}` from an element of a list; deploy a release that knows the \
-                 field, or remove it on purpose by declaring it with `#[serde(default, skip_serializing)]`",
-                shown_name(name)
-            ));
-        }
-        Ok(insert(new, merge.additions.iter().map(|addition| (addition, addition.value))))
-    }
-}
-
-/// Returns the fields that only the stored text has, except those that the type reads but does not write, such as an
-/// alias or a field with `skip_serializing`.
-fn ignored_fields(stored: &str, known: &str, accepts: &dyn Fn(&str) -> bool) -> BTreeSet<Field> {
-    let mut merge = Merge::default();
-    merge.value(stored, known, known, 0);
-    let candidates: BTreeSet<_> = merge.additions.iter().map(|addition| addition.field.clone()).collect();
-
-    // A struct refuses a field that it knows if the field appears twice, and a map refuses the value.
-    let ignores = |field: Option<&Field>| {
-        let selected =
-            merge.additions.iter().filter(|addition| field.is_none_or(|field| addition.field == *field));
-        accepts(&insert(known, selected.flat_map(|addition| [(addition, MISFIT); 2])))
-    };
-    if candidates.is_empty() || ignores(None) {
-        return candidates;
-    }
-    candidates.into_iter().take(MAX_TESTS).filter(|field| ignores(Some(field))).collect()
-}
-
-/// A stored field that the new text lacks.
-struct Addition<'t> {
-    /// The part of the new text that gets the field.
-    object: &'t str,
-    field: Field,
-    value: &'t str,
-}
-
-#[derive(Default)]
-struct Merge<'t> {
-    /// The fields to copy, or `None` for all that the known text lacks.
-    only: Option<&'t BTreeSet<Field>>,
-    additions: Vec<Addition<'t>>,
-    /// A field that has a value, but no certain place in the new text.
-    endangered: Option<Field>,
-}
-
-impl<'t> Merge<'t> {
-    fn value(&mut self, stored: &'t str, known: &'t str, new: &'t str, depth: usize) {
-        if stored == known {
-            return;
-        }
-        if let [Some(stored), Some(known), Some(new_fields)] = [stored, known, new].map(fields_of) {
-            for (name, value) in stored {
-                match (known.get(&name), new_fields.get(&name)) {
-                    (Some(known), Some(new)) => self.value(value.get(), known.get(), new.get(), depth + 1),
-                    (None, None) => self.add(new, (depth, name), value.get()),
-                    // The reader has removed or set the field itself.
-                    _ => {}
-                }
-            }
-        } else if let [Some(stored), Some(known), Some(new)] = [stored, known, new].map(elements_of) {
-            self.array(&stored, &known, &new, depth + 1);
-        }
-    }
-
-    fn add(&mut self, object: &'t str, field: Field, value: &'t str) {
-        if self.only.is_none_or(|only| only.contains(&field)) {
-            self.additions.push(Addition { object, field, value });
-        }
-    }
-
-    /// Elements have no names, so an element is recognized only if it is unchanged, wherever it has moved.
-    fn array(&mut self, stored: &[&'t str], known: &[&'t str], new: &[&'t str], depth: usize) {
-        let parse = |text| serde_json::from_str::<Value>(text).unwrap_or_default();
-        let mut equal_elements = HashMap::<Value, (Vec<usize>, Vec<&str>)>::new();
-        for (index, element) in known.iter().enumerate() {
-            equal_elements.entry(parse(element)).or_default().0.push(index);
-        }
-        for element in new {
-            equal_elements.entry(parse(element)).or_default().1.push(element);
-        }
-        let has_new_elements =
-            equal_elements.values().any(|(indexes, successors)| successors.len() > indexes.len());
-
-        for (index, (stored_element, known_element)) in stored.iter().zip(known).enumerate() {
-            let known_value = parse(known_element);
-            let (indexes, successors) = &equal_elements[&known_value];
-            let successor = successors.get(indexes.partition_point(|earlier| *earlier < index));
-            // A missing element may have been changed instead of removed, and any of several equal elements may be the
-            // missing one. A set may have reordered the stored elements.
-            let is_removed = successors.is_empty() && !has_new_elements;
-            let is_certain = (successors.len() >= indexes.len() || is_removed)
-                && (new.is_empty() || is_same_element(&parse(stored_element), &known_value));
-
-            let first_addition = self.additions.len();
-            self.value(stored_element, known_element, successor.unwrap_or(known_element), depth);
-            let needs_place = self.only.is_some() && !is_certain;
-            if needs_place
-                && let Some(lost) = self.additions[first_addition..].iter().find(|lost| lost.value != "null")
-            {
-                self.endangered = Some(lost.field.clone());
-            }
-            if needs_place || successor.is_none() {
-                self.additions.truncate(first_addition);
-            }
-        }
-    }
-}
-
-/// Returns whether two values agree in all fields that they share.
-fn is_same_element(stored: &Value, known: &Value) -> bool {
-    match (stored, known) {
-        (Value::Object(stored), Value::Object(known)) => known
-            .iter()
-            .all(|(name, known)| stored.get(name).is_none_or(|stored| is_same_element(stored, known))),
-        (Value::Array(stored), Value::Array(known)) => {
-            stored.len() == known.len()
-                && stored.iter().zip(known).all(|(stored, known)| is_same_element(stored, known))
-        }
-        _ => stored == known,
-    }
-}
-
-/// Returns `text` with each field at the end of its object, and with the value that is given beside the field.
-fn insert<'t>(text: &str, additions: impl Iterator<Item = (&'t Addition<'t>, &'t str)>) -> String {
-    let closing_brace = |object: &str| object.as_ptr().addr() - text.as_ptr().addr() + object.len() - 1;
-    let mut additions: Vec<_> = additions.collect();
-    additions.sort_by_key(|(addition, _)| closing_brace(addition.object));
-
-    let mut result = String::with_capacity(text.len());
-    let mut copied = 0;
-    for (Addition { object, field: (_, name), .. }, value) in additions {
-        result.push_str(&text[copied..closing_brace(object)]);
-        copied = closing_brace(object);
-        if !result.ends_with('{') {
-            result.push(',');
-        }
-        result.extend([&Value::from(name.as_str()).to_string(), ":", value]);
-    }
-    result + &text[copied..]
 }
 
 fn text_of(encoded: &[u8]) -> Option<String> {
@@ -211,11 +83,202 @@ fn text_of(encoded: &[u8]) -> Option<String> {
     Some(text)
 }
 
-fn fields_of(text: &str) -> Option<BTreeMap<String, &RawValue>> {
-    text.starts_with('{').then(|| serde_json::from_str(text).ok())?
+fn refusal(field: Option<&Field>) -> String {
+    format!(
+        "the change would erase the field `{}`; deploy a release that knows the field, or remove it on purpose by \
+         declaring it with `#[serde(default, skip_serializing)]`",
+        shown_name(field.map_or("", |field| &field.name))
+    )
 }
 
-fn elements_of(text: &str) -> Option<Vec<&str>> {
-    let elements: Vec<&RawValue> = text.starts_with('[').then(|| serde_json::from_str(text).ok())??;
-    Some(elements.into_iter().map(RawValue::get).collect())
+/// Marks the fields that `stored` has more often than `known` as untested.
+fn mark_unwritten_fields(stored: &mut Tree, known: &mut Tree) {
+    let mut surplus = HashMap::<u64, isize>::new();
+    for (tree, weight) in [(&mut *stored, 1), (known, -1)] {
+        tree.for_each_object(&mut Vec::new(), &mut |path, fields| {
+            for field in fields {
+                *surplus.entry(hash((path, &field.name))).or_default() += weight;
+            }
+        });
+    }
+
+    stored.for_each_object(&mut Vec::new(), &mut |path, fields| {
+        for field in fields.iter_mut().filter(|field| surplus[&hash((path, &field.name))] > 0) {
+            field.role = Role::Untested;
+        }
+    });
+}
+
+fn hash(value: impl std::hash::Hash) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
+}
+
+/// Calls `visit` with the fields of each object, and the index and the class of each untested field. The fields of a
+/// class have the same name, depth and neighbours, so they probably belong to one struct, and share one test.
+fn for_each_untested(tree: &mut Tree, mut visit: impl FnMut(&mut Vec<Field>, usize, u64)) {
+    tree.for_each_object(&mut Vec::new(), &mut |path, fields| {
+        let object = hash((path.len(), Vec::from_iter(fields.iter().map(|field| &field.name))));
+        for index in 0..fields.len() {
+            if fields[index].role == Role::Untested {
+                let class = hash((object, index));
+                visit(fields, index, class);
+            }
+        }
+    });
+}
+
+/// Decodes a text as the state type, and encodes it again.
+#[derive(Clone, Copy)]
+struct Reader(fn(&str) -> Option<String>);
+
+impl Reader {
+    /// Returns whether the type reads the same value from `text` as from `original`.
+    fn reads_alike(self, text: &str, original: &str) -> bool {
+        let Some(rewritten) = self.0(text) else { return false };
+        if rewritten == original {
+            return true;
+        }
+
+        let fingerprint = |text: &str| Some(Tree::parse(text)?.fingerprint());
+        let read_original = || fingerprint(&self.0(original)?);
+        let expected = read_original();
+        // A default can be a random ID, and then no two readings are equal.
+        fingerprint(&rewritten) == expected || read_original() != expected
+    }
+
+    /// Gives the untested fields their roles. `text` is the text of `stored`.
+    fn test_fields(self, stored: &mut Tree, text: &str) {
+        for _ in 0..MAX_TESTS {
+            let mut first_class = None;
+            for_each_untested(stored, |_, _, class| _ = first_class.get_or_insert(class));
+            let Some(class) = first_class else { return };
+
+            let accepts = |only: Option<u64>, twice: bool| {
+                let mut probe = stored.clone();
+                for_each_untested(&mut probe, |fields, index, class| {
+                    if only.is_none_or(|only| only == class) {
+                        fields[index].value = Tree::Scalar(MISFIT.into());
+                        fields.extend(twice.then(|| fields[index].clone()));
+                    }
+                });
+                self.reads_alike(&probe.text(), text)
+            };
+            // Usually all of the fields are unknown.
+            let (only, role) = if accepts(None, true) {
+                (None, Role::Unknown)
+            } else if accepts(Some(class), true) {
+                (Some(class), Role::Unknown)
+            } else if accepts(Some(class), false) {
+                (Some(class), Role::Removed)
+            } else {
+                (Some(class), Role::Known)
+            };
+
+            for_each_untested(stored, |fields, index, class| {
+                if only.is_none_or(|only| only == class) {
+                    fields[index].role = role;
+                }
+            });
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Step {
+    /// The type has only read and written the value, so nothing is removed on purpose.
+    Restore,
+    Change,
+}
+
+/// Copies the unknown fields of `old` to the same places in `new`.
+fn graft(old: &Tree, new: &mut Tree, step: Step) -> Result<(), String> {
+    match (old, new) {
+        _ if !old.has_unknown() => Ok(()),
+        (Tree::Object(old), Tree::Object(new)) => graft_object(old, new, step),
+        (Tree::Array(old), Tree::Array(new)) => graft_array(old, new, step),
+        _ if step == Step::Restore => check_dispensable(old),
+        _ => Ok(()),
+    }
+}
+
+/// Fails if `tree`, which has no place in the new value, has an unknown field other than `null`.
+fn check_dispensable(tree: &Tree) -> Result<(), String> {
+    let lost = tree.find_unknown(|value| !matches!(value, Tree::Scalar(text) if &**text == "null"));
+    if lost.is_some() { Err(refusal(lost)) } else { Ok(()) }
+}
+
+fn graft_object(old: &[Field], new: &mut Vec<Field>, step: Step) -> Result<(), String> {
+    let mut unmatched: HashMap<_, _> = old.iter().map(|field| (&*field.name, field)).collect();
+    let has_unknown = old.iter().any(|field| field.role == Role::Unknown);
+    for field in new.iter_mut() {
+        let is_defaulted = match unmatched.remove(&*field.name) {
+            Some(old) if old.role == Role::Known => {
+                graft(&old.value, &mut field.value, step).map(|()| false)?
+            }
+            Some(old) => old.role == Role::Defaulted && old.value.text() == field.value.text(),
+            None => has_unknown && step == Step::Restore,
+        };
+        if is_defaulted {
+            field.role = Role::Defaulted;
+        }
+    }
+
+    for field in old.iter().filter(|field| unmatched.contains_key(&*field.name)) {
+        match field.role {
+            Role::Unknown => new.push(field.clone()),
+            Role::Known if step == Step::Restore => check_dispensable(&field.value)?,
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// The indexes of the old and the new elements that have one fingerprint.
+#[derive(Default)]
+struct EqualElements {
+    old: Vec<usize>,
+    new: Vec<usize>,
+}
+
+/// Elements have no names, so an element is recognized only if it is unchanged, wherever it has moved.
+fn graft_array(old: &[Tree], new: &mut [Tree], step: Step) -> Result<(), String> {
+    let mut groups = HashMap::<String, EqualElements>::new();
+    for (index, element) in old.iter().enumerate() {
+        groups.entry(element.fingerprint()).or_default().old.push(index);
+    }
+    for (index, element) in new.iter().enumerate() {
+        groups.entry(element.fingerprint()).or_default().new.push(index);
+    }
+    let has_additions = groups.values().any(|group| group.new.len() > group.old.len());
+
+    for (index, element) in old.iter().enumerate().filter(|(_, element)| element.has_unknown()) {
+        let group = &groups[&element.fingerprint()];
+        if group.new.len() >= group.old.len() {
+            let rank = group.old.partition_point(|earlier| *earlier < index);
+            graft(element, &mut new[group.new[rank]], step)?;
+        } else if step == Step::Restore && old.len() == new.len() && agree(element, &new[index]) {
+            // The type has filled in or renamed a field.
+            graft(element, &mut new[index], step)?;
+        } else if step == Step::Restore || has_additions || !group.new.is_empty() {
+            // The element may have changed, and any of several equal elements may be the missing one.
+            check_dispensable(element)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether two values share a field, and agree in all fields that they share.
+fn agree(old: &Tree, new: &Tree) -> bool {
+    match (old, new) {
+        (Tree::Object(old), Tree::Object(new)) => {
+            let by_name: HashMap<_, _> = new.iter().map(|field| (&field.name, &field.value)).collect();
+            let mut shared =
+                old.iter().filter_map(|field| Some((&field.value, *by_name.get(&field.name)?))).peekable();
+            (shared.peek().is_some() || new.is_empty()) && shared.all(|(old, new)| agree(old, new))
+        }
+        (Tree::Array(olds), Tree::Array(news)) if olds.len() == news.len() => {
+            olds.iter().zip(news).all(|(old, new)| agree(old, new)) || old.fingerprint() == new.fingerprint()
+        }
+        _ => old.fingerprint() == new.fingerprint(),
+    }
 }

@@ -176,8 +176,92 @@ fn change_is_refused_if_an_element_with_an_unknown_value_cannot_be_recognized() 
         cart(r#"{"lines":[{"n":1,"tax":null}]}"#, |cart| cart.lines[0].n = 2).unwrap(),
         r#"{"lines":[{"n":2}]}"#
     );
+}
 
+#[test]
+fn elements_of_a_set_keep_their_fields_although_the_set_reorders_them() {
     let insert: fn(&mut BTreeSet<Line>) = |lines| _ = lines.insert(Line { n: 3 });
-    assert!(changed(r#"[{"n":2,"tax":8},{"n":1,"tax":7}]"#, &[insert]).is_err());
-    assert!(changed(r#"[{"n":1,"tax":7},{"n":2,"tax":8}]"#, &[insert]).is_ok());
+    let text = changed(r#"[{"n":2,"tax":8},{"n":1,"tax":7}]"#, &[insert]).unwrap();
+    assert_eq!(text, r#"[{"n":1,"tax":7},{"n":2,"tax":8},{"n":3}]"#);
+}
+
+#[test]
+fn release_finds_no_unknown_field_in_its_own_reordered_variants() {
+    #[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Member {
+        User { name: String },
+        Group { id: u32 },
+    }
+
+    let text = changed::<BTreeSet<Member>>(r#"[{"id":1},{"name":"a"}]"#, &[|_| {}]).unwrap();
+    assert_eq!(text, r#"[{"name":"a"},{"id":1}]"#);
+}
+
+#[test]
+fn elements_that_differ_only_in_large_numbers_are_told_apart() {
+    #[derive(Serialize, Deserialize)]
+    struct Order {
+        id: u128,
+    }
+
+    let first = r#"{"id":100000000000000000001,"tax":7}"#;
+    let second = r#"{"id":100000000000000000002,"tax":8}"#;
+    let text = changed::<Vec<Order>>(&format!("[{first},{second}]"), &[|orders| orders.reverse()]).unwrap();
+    assert_eq!(text, format!("[{second},{first}]"));
+}
+
+#[derive(Serialize, Deserialize)]
+struct Address {
+    #[serde(alias = "zip")]
+    postcode: String,
+}
+
+#[test]
+fn alias_is_known_even_where_serde_hides_its_errors() {
+    #[derive(Serialize, Deserialize)]
+    struct Profile {
+        #[serde(flatten)]
+        address: Option<Address>,
+    }
+
+    let profile = |change: fn(&mut Profile)| changed(r#"{"zip":"1","tip":1}"#, &[change]).unwrap();
+    assert_eq!(profile(|_| {}), r#"{"postcode":"1","tip":1}"#);
+    assert_eq!(profile(|profile| profile.address = None), r#"{"tip":1}"#);
+}
+
+#[test]
+fn rollback_of_a_rename_writes_only_the_new_name() {
+    #[derive(Serialize, Deserialize)]
+    struct Old {
+        n: u32,
+        user: Option<String>,
+    }
+
+    let text = changed::<Old>(r#"{"n":1,"owner":"ada"}"#, &[|old| old.n = 2, |old| old.n = 3]).unwrap();
+    assert_eq!(text, r#"{"n":3,"owner":"ada"}"#);
+    let text = changed::<Old>(r#"{"n":1,"tip":1}"#, &[|old| old.user = Some("bo".into())]).unwrap();
+    assert_eq!(text, r#"{"n":1,"user":"bo","tip":1}"#);
+}
+
+#[test]
+fn name_can_be_an_alias_in_one_struct_and_unknown_in_another() {
+    let text = changed::<(Address, Line)>(r#"[{"zip":"1"},{"n":1,"zip":"2"}]"#, &[|_| {}]).unwrap();
+    assert_eq!(text, r#"[{"postcode":"1"},{"n":1,"zip":"2"}]"#);
+}
+
+#[test]
+fn change_is_refused_if_the_type_omits_the_struct_that_has_an_unknown_value() {
+    #[derive(Serialize, Deserialize)]
+    struct Settings {
+        #[serde(skip_serializing_if = "is_zero")]
+        line: Line,
+    }
+
+    fn is_zero(line: &Line) -> bool {
+        line.n == 0
+    }
+
+    assert!(changed::<Settings>(r#"{"line":{"n":0,"tax":7}}"#, &[|settings| settings.line.n = 1]).is_err());
+    assert!(changed::<Settings>(r#"{"line":{"n":2,"tax":7}}"#, &[|settings| settings.line.n = 1]).is_ok());
 }
