@@ -1,7 +1,7 @@
 //! The compare-and-swap store for fenced placement, implemented as a Raft state machine.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use actix_memberlist_services::{LeaseStore, LeaseStoreError};
 use bytes::Bytes;
@@ -22,8 +22,18 @@ const MAX_BYTES: u64 = 64 << 20;
 /// its value and this overhead.
 const ROW_OVERHEAD: u64 = 64;
 
+/// The row that holds the version at which the rows of this group start. Each row of the services has a slash in its name.
+const FIRST_VERSION_ROW: &str = "first-version";
+
+/// The first version counts the time since 1970 in this unit. Hosts write a row far less often, and the versions fit in
+/// a fencing token until the year 2666.
+const VERSION_INTERVAL: Duration = Duration::from_millis(10);
+
 /// A [`LeaseStore`] (compare-and-swap store) replicated by the Raft group [`REGISTER`](crate::REGISTER). Its
 /// capacity is 64 MiB.
+///
+/// A new row starts at a version that follows from the time of the group's first use. A group that has lost all its
+/// files therefore issues higher fencing tokens than before, unless the clock has been set back to before that use.
 pub type RaftLeaseStore = Raft<Rows>;
 
 /// The state of a [`RaftLeaseStore`]: a version number and a value for each name.
@@ -95,8 +105,14 @@ impl StateMachine for Rows {
 
 impl LeaseStore for RaftLeaseStore {
     async fn read(&self, name: &str) -> Result<(u64, Vec<u8>), LeaseStoreError> {
-        let (version, value) = Raft::read(self, &name.to_owned(), CALL_TIMEOUT).await?;
-        Ok((version, value.into()))
+        let (version, value) = self.row(name).await?;
+        if version > 0 {
+            return Ok((version, value));
+        }
+
+        // All hosts raise the row to the same version, so that a late host cannot clear a value.
+        self.raise(name, self.first_version().await?).await?;
+        self.row(name).await
     }
 
     async fn compare_and_swap(
@@ -113,7 +129,7 @@ impl RaftLeaseStore {
     /// Increases the version of the row `name` to `number`, and clears the row's value. Returns `false` and
     /// changes nothing if the version is already at least `number`.
     ///
-    /// Use this after the lease store has lost writes, so that it never issues the same fencing token twice.
+    /// Use this after a recovery has lost writes, so that it never issues the same fencing token twice.
     /// Row names have the form `keyed/NAME` for keyed actors, and `job/NAME` for a singleton or a scheduled
     /// job.
     ///
@@ -121,6 +137,21 @@ impl RaftLeaseStore {
     /// Fails if [`write`](Self::write) fails or the lease store is full.
     pub async fn raise(&self, name: &str, number: u64) -> Result<bool, LeaseStoreError> {
         self.change(RowChange::Raise(name.to_owned(), number)).await
+    }
+
+    async fn row(&self, name: &str) -> Result<(u64, Vec<u8>), LeaseStoreError> {
+        let (version, value) = Raft::read(self, &name.to_owned(), CALL_TIMEOUT).await?;
+        Ok((version, value.into()))
+    }
+
+    /// Returns the version at which new rows start. The first proposal wins.
+    async fn first_version(&self) -> Result<u64, LeaseStoreError> {
+        let since_1970 = self.voters().search.group.node()?.now().duration_since(UNIX_EPOCH)?;
+        let proposal = (since_1970.as_millis() / VERSION_INTERVAL.as_millis()) as u64;
+        self.compare_and_swap(FIRST_VERSION_ROW, 0, proposal.to_le_bytes().into()).await?;
+
+        let (_, value) = self.row(FIRST_VERSION_ROW).await?;
+        Ok(u64::from_le_bytes(value.as_slice().try_into()?))
     }
 
     /// Writes a change. Returns `false` if its version check failed, and an error if the store is full.
