@@ -64,5 +64,6 @@ pub use self::scheduler::{
     ScheduleError, ScheduledJob,
 };
 pub use self::services::Services;
+pub use self::singleton::job::SingletonResult;
 pub use self::start::MAX_BYTES;
 pub use self::topic::{MAX_PUBLISHED, Missed, Published, Reach, Topic, TopicEvent, TopicMessage, TopicStats};

@@ -2,6 +2,7 @@
 //!
 //! A scheduled job runs inside a singleton. The registry, the logs and the metrics call both of them a "job".
 
+use std::fmt::Display;
 use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
@@ -24,9 +25,39 @@ use crate::registry::registration::Registration;
 use crate::registry::shared::Registry;
 use crate::services::{ActorHooks, Services};
 
-/// The backoff after a singleton has panicked. The node waits this long before it tries to claim the
+/// The backoff after a singleton has failed or panicked. The node waits this long before it tries to claim the
 /// singleton's name again.
-const PANIC_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+
+/// The return type of a singleton, which tells whether the singleton has failed and must run again.
+///
+/// If the closure uses `?`, annotate its return type, as in `async || -> anyhow::Result<()> { .. }`. To return a value
+/// of a type that is not listed here, wrap it in `Some` or `Ok`.
+#[diagnostic::on_unimplemented(
+    message = "a singleton cannot return `{Self}`",
+    note = "return `()`, an `Option`, or a `Result` whose error implements `Display`"
+)]
+pub trait SingletonResult {
+    /// Returns the error message for the log, if the singleton has failed.
+    fn failure(&self) -> Option<String> {
+        None
+    }
+}
+
+impl<T, E: Display> SingletonResult for Result<T, E> {
+    fn failure(&self) -> Option<String> {
+        // The alternate form includes the causes of an `anyhow::Error`.
+        self.as_ref().err().map(|error| format!("{error:#}"))
+    }
+}
+
+impl<T> SingletonResult for Option<T> {}
+
+macro_rules! never_fail {
+    ($($plain:ty),*) => { $(impl SingletonResult for $plain {})* };
+}
+
+never_fail!((), !, bool, i32, i64, u32, u64, usize, &str, String);
 
 /// This node's claim to the name of a singleton or a scheduled job.
 pub(crate) struct SingletonClaim {
@@ -38,8 +69,8 @@ impl Services {
     /// Runs the async closure `work` as a cluster singleton, on one node at a time.
     ///
     /// The node that has claimed `name` runs the singleton, and the other nodes that call this method wait as
-    /// standbys. When the singleton returns, this method logs a warning, releases the name and returns the
-    /// singleton's result. That includes an `Err`, so a continuous singleton must retry after its own errors.
+    /// standbys. When the singleton returns anything but an `Err`, this method logs a warning, releases the name and
+    /// returns that result.
     ///
     /// - If the node loses the name, the singleton is dropped at its next `await`. `work` is called again when
     ///   the node regains the name.
@@ -48,8 +79,8 @@ impl Services {
     /// - The singleton is also dropped if this replica is starting, drained or shutting down, and a replica
     ///   in a better state can take over.
     /// - If other code blocks the thread for 30 s, and this node has peers, the node loses the name.
-    /// - If the singleton panics, the panic is logged and the name is released. The node becomes a standby
-    ///   again after one second. That delay doubles with each further panic, up to a minute.
+    /// - If the singleton returns an `Err` or panics, the error is logged and the name is released. The node becomes a
+    ///   standby again after one second. That delay doubles with each further failure, up to a minute.
     /// - The singleton does not start until the node has
     ///   [found its cluster](actix_memberlist::ClusterBuilder::seeds). If the seeds are merely unreachable
     ///   and nothing checks the readiness, it starts after 15 s, with a warning.
@@ -68,15 +99,13 @@ impl Services {
     /// # use actix_memberlist_services::{ServicesError, Services};
     /// # async fn forward_next_event() -> std::io::Result<()> { Ok(()) }
     /// # async fn example(services: Services) -> Result<(), ServicesError> {
-    /// let relay_outbox = async || {
+    /// let relay_outbox = async || -> std::io::Result<()> {
     ///     loop {
-    ///         if let Err(error) = forward_next_event().await {
-    ///             eprintln!("cannot forward an event: {error}");
-    ///             tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-    ///         }
+    ///         forward_next_event().await?;
     ///     }
     /// };
-    /// services.while_claimed("outbox", relay_outbox).await
+    /// let _ = services.while_claimed("outbox", relay_outbox).await?;
+    /// # Ok(())
     /// # }
     /// ```
     ///
@@ -87,7 +116,7 @@ impl Services {
     /// Returns a [`ServicesError`] if the name is invalid, the registry is full or the node stops. Temporary
     /// errors are retried.
     #[doc(alias = "singleton", alias = "leader election")]
-    pub async fn while_claimed<T>(
+    pub async fn while_claimed<T: SingletonResult>(
         &self,
         name: &str,
         mut work: impl AsyncFnMut() -> T,
@@ -112,7 +141,7 @@ impl Services {
 
             delay = match outcome {
                 Some(Ok(result)) => return Ok(result),
-                Some(Err(panic_backoff)) => panic_backoff,
+                Some(Err(backoff)) => backoff,
                 // The singleton was cancelled by a leave, a better replica, or the end of the claim.
                 None => Duration::ZERO,
             };
@@ -180,7 +209,7 @@ impl Services {
     }
 }
 
-/// Runs the closure passed to `while_claimed`, and tracks the restart backoff after panics.
+/// Runs the closure passed to `while_claimed`, and tracks the restart backoff after failures.
 pub(crate) struct SingletonRuns {
     node: NodeId,
     name: Box<str>,
@@ -195,32 +224,36 @@ impl SingletonRuns {
 
         let counter = RunCounter::new(&node, name);
         let node_id = node.view().local().id.clone();
-        Ok(Self { node: node_id, name: name.into(), counter, backoff: PANIC_BACKOFF })
+        Ok(Self { node: node_id, name: name.into(), counter, backoff: RESTART_BACKOFF })
     }
 
-    /// Runs the singleton once. If the singleton panics, returns how long the node must wait before it tries
+    /// Runs the singleton once. If the singleton fails, returns how long the node must wait before it tries
     /// to claim the singleton's name again.
-    pub(crate) async fn run<T>(&mut self, singleton: impl Future<Output = T>) -> Result<T, Duration> {
+    pub(crate) async fn run<T: SingletonResult>(
+        &mut self,
+        singleton: impl Future<Output = T>,
+    ) -> Result<T, Duration> {
         let began = now();
         let outcome = self.counter.run(singleton).await;
 
         let node = self.node.name();
         let name = &*self.name;
+        let retry_in = self.backoff.restart_delay(now() - began);
         match outcome {
+            Ok(result) if let Some(error) = result.failure() => {
+                tracing::error!(%node, name, error, ?retry_in, "singleton job failed");
+            }
             Ok(result) => {
                 tracing::warn!(
                     %node,
                     name,
                     "singleton job has returned; this replica is no longer a standby for it"
                 );
-                Ok(result)
+                return Ok(result);
             }
-            Err(error) => {
-                let retry_in = self.backoff.restart_delay(now() - began);
-                tracing::error!(%node, name, error, ?retry_in, "job panicked");
-                Err(retry_in)
-            }
+            Err(error) => tracing::error!(%node, name, error, ?retry_in, "job panicked"),
         }
+        Err(retry_in)
     }
 }
 

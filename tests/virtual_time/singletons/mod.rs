@@ -11,6 +11,7 @@ use memberlist_tests::campaign::spawn;
 use serde::{Deserialize, Serialize};
 
 mod campaign;
+mod errors;
 mod moves;
 
 /// Both forms use this name, because singletons compete only within one name and KIND.

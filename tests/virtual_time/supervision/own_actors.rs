@@ -158,8 +158,8 @@ fn each_replica_logs_that_its_singleton_has_returned() {
     Log::of(async |log| {
         let (_world, services) = cluster(3).await;
         let jobs =
-            services.iter().map(|services| services.while_claimed("outbox", async || Err::<(), _>("down")));
-        assert!(join_all(jobs).await.into_iter().all(|result| result.unwrap() == Err("down")));
+            services.iter().map(|services| services.while_claimed("outbox", async || Ok::<_, &str>(7)));
+        assert!(join_all(jobs).await.into_iter().all(|result| result.unwrap() == Ok(7)));
 
         let lines = log.with("singleton job has returned");
         assert_eq!(lines.iter().filter(|line| line.fields.contains("outbox")).count(), 3);

@@ -28,7 +28,7 @@ use crate::keyed::host::{HostSettings, OnLeave};
 use crate::placement::offers::{Hosting, Hosts};
 use crate::registry::error::ServicesError;
 use crate::registry::state::State;
-use crate::singleton::job::SingletonRuns;
+use crate::singleton::job::{SingletonResult, SingletonRuns};
 
 /// How long a singleton may take to stop. A short timeout is enough, because the singleton's future is dropped
 /// the next time that `take_turn` is polled, and does not run until then.
@@ -122,6 +122,8 @@ impl FencedCandidate {
     }
 }
 
+impl SingletonResult for FencingToken {}
+
 impl Drop for FencedCandidate {
     fn drop(&mut self) {
         self.host.request_stop();
@@ -137,7 +139,7 @@ impl Fenced {
     ///
     /// The singleton stays on its node until the node leaves, dies or loses its lease, and is then dropped at
     /// its next `await`. If the singleton's thread hangs for the duration of a lease, the singleton moves to
-    /// another node. Panics, joins, leaves and ineligible replicas are handled as in
+    /// another node. Errors, panics, joins, leaves and ineligible replicas are handled as in
     /// `Services::while_claimed`.
     ///
     /// A singleton of the same name that runs without the lease store is independent of this singleton, and
@@ -163,7 +165,7 @@ impl Fenced {
     /// Returns a [`ServicesError`] if the name is invalid, the registry is full or the node stops. While the
     /// lease store is unavailable, the call waits and logs the reason.
     #[doc(alias = "singleton")]
-    pub async fn while_claimed<T>(
+    pub async fn while_claimed<T: SingletonResult>(
         &self,
         name: &str,
         job: impl AsyncFnMut(FencingToken) -> T,
@@ -184,7 +186,7 @@ impl Fenced {
 
     /// Runs `job` whenever this node owns the singleton, until `job` completes. Returns the job's result, and
     /// the candidate that still owns the singleton.
-    async fn compete<T>(
+    async fn compete<T: SingletonResult>(
         &self,
         name: &str,
         mut job: impl AsyncFnMut(FencingToken) -> T,
@@ -199,7 +201,7 @@ impl Fenced {
             };
             match candidate.take_turn(run_job).await? {
                 Some(Ok(result)) => return Ok((result, candidate)),
-                // The job has panicked. Another node can take over during the backoff.
+                // The job has failed. Another node can take over during the backoff.
                 Some(Err(backoff)) => {
                     drop(candidate);
                     tokio::time::sleep(backoff).await;
