@@ -197,3 +197,29 @@ fn key_that_is_busy_on_its_previous_owner_does_not_expire() {
         assert_eq!(deposit_all(&accounts, "user", 20, amount(0)).await, [7; 20]);
     });
 }
+
+#[test]
+fn request_that_ends_during_a_partition_does_not_outrank_a_later_request_on_the_other_side() {
+    let bank = Rc::new(Bank { lease_store: None, resumes: false, idle: secs(600) });
+    TestCluster::run(1, async |cluster| {
+        cluster.start(2, bank.app()).await;
+        sleep(secs(3)).await;
+        let accounts = cluster.app::<Keyed>(0);
+        let far = cluster.node(1).view().local().id.clone();
+        let mut all = (0..).map(|key| accounts.at(&format!("user-{key}")));
+        let account = all.find(|account| account.node().as_ref() == Some(&far)).unwrap();
+        account.ask(&amount(1), secs(5)).await.unwrap();
+
+        let slow = spawn(account.ask(&Deposit { wait: secs(25), ..amount(100) }, secs(30)));
+        sleep(ms(100)).await;
+        cluster.partition(&[0], &[1]);
+        sleep(secs(15)).await;
+        assert_eq!(account.ask(&amount(10), secs(5)).await, Ok(11));
+
+        sleep(secs(20)).await;
+        assert!(slow.await.unwrap().is_err());
+        cluster.heal();
+        sleep(secs(30)).await;
+        assert_eq!(account.ask(&amount(0), secs(5)).await, Ok(11));
+    });
+}

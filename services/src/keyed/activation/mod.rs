@@ -145,6 +145,8 @@ pub(crate) struct Activation {
     poll_start: AtomicCell<Instant>,
     /// Whether the handlers' tasks are being polled. They may include other actors.
     is_polling_tasks: AtomicCell<bool>,
+    /// Whether the host has lost contact with its peers since the actor began its latest request.
+    has_lost_contact: AtomicCell<bool>,
     /// The time of the actor's last activity. Creating the actor, starting a request and responding to a request
     /// all count as activity.
     pub(crate) last_active: AtomicCell<Instant>,
@@ -208,6 +210,7 @@ impl Activation {
             last_active: AtomicCell::new(clock::now()),
             poll_start: AtomicCell::new(clock::now()),
             is_polling_tasks: AtomicCell::new(false),
+            has_lost_contact: AtomicCell::new(false),
             is_idle: AtomicCell::new(false),
 
             self_stop: AtomicCell::new(SelfStop::Plain),
@@ -332,6 +335,7 @@ impl Activation {
 
     /// Records that the host has regained contact with its peers, and is about to confirm its slots.
     pub(crate) fn record_regained_contact(&self, may_have_failed_over: bool) {
+        self.has_lost_contact.store(true);
         if !self.is_stopping() {
             self.is_slot_open.store(false);
         }

@@ -240,6 +240,7 @@ impl<A: Actor<Context = Context<A>>> Pump<A> {
         caller.has_begun = true;
         activation.has_begun_request.store(true);
         activation.has_completed_start.store(true);
+        activation.has_lost_contact.store(false);
         activation.last_active.store(now);
 
         let begin = self.handlers.by_index[handler];

@@ -205,7 +205,10 @@ impl Requests {
             }
         }
         activation.unanswered_bytes.fetch_sub(finished.bytes);
-        activation.last_active.store(clock::now());
+        // In a merge, the late end of a request must not outrank what callers have done on the other side since.
+        if !activation.has_lost_contact.load() {
+            activation.last_active.store(clock::now());
+        }
     }
 
     /// Polls the handlers' tasks, and collects the results that are ready. Returns whether a task has panicked.
