@@ -47,11 +47,12 @@ impl Releases {
     }
 }
 
-/// [`Releases`] with the schemas of its states. Placeholders have no schema, so both lists are empty.
+/// [`Releases`] with the schemas of its states.
 #[derive(Serialize, Deserialize)]
 struct TypedReleases {
     releases: Releases,
     descriptions: Vec<Bytes>,
+    /// For each state in `releases`, in order, the index of its schema in `descriptions`.
     types: Vec<usize>,
 }
 
@@ -80,13 +81,15 @@ pub(crate) struct EarlyReleases {
 impl EarlyReleases {
     pub(crate) fn new(releases: Releases, busy: BusyList, now: Instant) -> Self {
         let idle_times = releases.states().map(|state| state.idle_time(now)).collect();
-        let releases = TypedReleases { releases, descriptions: Vec::new(), types: Vec::new() };
+        let descriptions: Vec<_> = releases.states().map(|state| state.description.clone()).collect();
+        let releases = TypedReleases { releases, types: (0..descriptions.len()).collect(), descriptions };
         Self { releases, idle_times, busy }
     }
 
     pub(crate) fn unpack(self, now: Instant) -> (Releases, BusyList) {
-        let mut releases = self.releases.releases;
-        for (state, idle_time) in releases.states_mut().zip(self.idle_times) {
+        let TypedReleases { mut releases, descriptions, types } = self.releases;
+        for ((state, idle_time), index) in releases.states_mut().zip(self.idle_times).zip(types) {
+            state.description = descriptions.get(index).cloned().unwrap_or_default();
             state.last_request = Some(before(now, idle_time));
         }
         (releases, self.busy)

@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::keyed::key::StopReason;
+use crate::keyed::saved_state::SavedState;
 use crate::placement::hashing::HostId;
 use crate::placement::versions::OwnershipPeriod;
 
@@ -148,6 +149,8 @@ pub(crate) struct SlotState {
     is_used: bool,
     /// The keys without a kept state whose actors the slot's owner restarts, each with the time of its last request.
     pub(crate) resumable: BTreeMap<Arc<str>, Instant>,
+    /// The states of `hand_over` that a host of 0.1.7 has sent, and must get back with the slot.
+    pub(crate) refused_states: BTreeMap<Arc<str>, SavedState>,
     /// The last handoff that gave this host the custody. Used to detect duplicate handoffs.
     last_handoff: Option<HandoffId>,
 }

@@ -325,8 +325,8 @@ impl Slots {
 
             // A slot that does not fit into the rest of this response waits for the next request.
             let mut slot_bytes = 0;
-            let first_excess = state.placeholders().find(|(key, placeholder)| {
-                slot_bytes += placeholder.size(key);
+            let first_excess = state.states().find(|(key, state)| {
+                slot_bytes += state.size(key);
                 bytes + slot_bytes > max_bytes
             });
             match first_excess {
@@ -391,7 +391,7 @@ impl Slots {
     pub(crate) fn drop_keys(&mut self, is_over: impl Fn(&SlotState) -> bool) {
         for state in self.table.iter_mut().filter(|state| is_over(state)) {
             self.dropped_keys += state.held_keys();
-            state.resumable.clear();
+            state.clear_keys();
         }
     }
 
@@ -424,8 +424,8 @@ impl Summary {
                 Phase::Waiting => summary.waiting += 1,
                 Phase::Open => summary.open += 1,
             }
-            summary.has_resumable_keys |= !slot.resumable.is_empty();
-            summary.has_moved_keys |= !slot.resumable.is_empty() && slot.phase == Phase::Elsewhere;
+            summary.has_resumable_keys |= slot.key_count() > 0;
+            summary.has_moved_keys |= slot.key_count() > 0 && slot.phase == Phase::Elsewhere;
             summary.is_settled &= slot.is_settled();
         }
         summary

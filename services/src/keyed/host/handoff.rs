@@ -13,8 +13,9 @@ use actix_memberlist::internal::accepts_unreadable_states;
 use super::{Host, PlacementSource};
 use crate::keyed::clock;
 use crate::keyed::handoff::busy_keys::SlotKey;
-use crate::keyed::handoff::messages::{HandoffState, HostUpdate, Releases};
+use crate::keyed::handoff::messages::{HostUpdate, Releases};
 use crate::keyed::handoff::protocol::ReleaseResponse;
+use crate::keyed::handoff::slot::Phase;
 use crate::keyed::reporting::loss::Loss;
 use crate::placement::hashing::{HostId, Slot, slot_of};
 
@@ -62,10 +63,6 @@ impl Host {
             self.reporter.borrow_mut().count_refused(&response.host.node(), real_states);
             self.withdraw_offer();
         }
-        // Without an acknowledgement, the sender keeps its states, and restores them when their slots return.
-        if self.refuses_handed_states {
-            return;
-        }
         let received_slots = self.receive_slots(&response.host, releases, &requested_slots);
 
         // No actor may start here for a key whose previous actor is still running.
@@ -81,6 +78,12 @@ impl Host {
     fn may_refuse_states(&self) -> bool {
         let is_overridden = self.registry.node.upgrade().is_some_and(|node| accepts_unreadable_states(&node));
         !self.reporter.borrow().was_ready && !is_overridden && self.has_peer_without_store()
+    }
+
+    /// Counts the states of `hand_over` in a slot that this host serves nevertheless.
+    pub(super) fn drop_refused_states(&mut self, slot: Slot) {
+        let states = std::mem::take(&mut self.slots.state_mut(slot).refused_states).len();
+        self.reporter.borrow_mut().count_lost(Loss::Incompatible, states, String::new);
     }
 
     /// Makes the slots wait for a previous owner that has responded, however long its actors take to stop. The wait
@@ -110,16 +113,14 @@ impl Host {
             let generation = released.handoff.generation;
             let Some(&wait_id) = requested_slots.get(&slot) else { continue };
 
-            let HandoffState { states, is_fresh, .. } = &released.handoff;
-            let lost_states = states.values().filter(|state| *is_fresh && !state.is_placeholder()).count();
-            // The slot may already be open.
-            if !states.is_empty() {
-                self.resuming.retry_later(clock::now());
-            }
+            let has_keys = !released.handoff.states.is_empty();
 
             let is_applied = self.slots.receive_release(sender, released, wait_id, clock::now());
+            if has_keys && self.slots.phase(slot) == Phase::Open {
+                self.drop_refused_states(slot);
+                self.resuming.retry_later(clock::now());
+            }
             if is_applied {
-                self.reporter.borrow_mut().count_lost(Loss::Incompatible, lost_states, String::new);
                 self.handoffs.acknowledge(sender, slot, generation);
                 received_slots.insert(slot);
             }

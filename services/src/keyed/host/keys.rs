@@ -107,6 +107,7 @@ impl Host {
                 self.start_if_wanted(slot, &key, ctx);
             }
             if action == SlotAction::Open {
+                self.drop_refused_states(slot);
                 self.resume_slot(slot, ctx);
             }
         }

@@ -191,6 +191,11 @@ impl Host {
     }
 
     fn apply_late_change(&mut self, slot_key: SlotKey, change: LateChange) {
+        // Without a receipt, the straggler keeps its state for the slot's next owner.
+        if self.refuses_handed_states {
+            return;
+        }
+
         let now = clock::now();
         if let Some(shared_store) = &self.keys.shared.store {
             self.busy_keys.awaited.write(&mut shared_store.lock(), &slot_key, change, now);

@@ -20,9 +20,19 @@ impl SlotState {
         self.phase == Phase::Open || matches!(self.custody, Custody::Held | Custody::Sent { .. })
     }
 
-    /// Returns the number of resumable keys that this host is responsible for.
+    /// Returns the number of keys that move with the slot.
+    pub(crate) fn key_count(&self) -> usize {
+        self.resumable.len() + self.refused_states.len()
+    }
+
+    pub(crate) fn clear_keys(&mut self) {
+        self.resumable.clear();
+        self.refused_states.clear();
+    }
+
+    /// Returns the number of those keys that this host is responsible for.
     pub(crate) fn held_keys(&self) -> usize {
-        if self.is_responsible() { self.resumable.len() } else { 0 }
+        if self.is_responsible() { self.key_count() } else { 0 }
     }
 
     pub(crate) fn record_actor_start(&mut self) {

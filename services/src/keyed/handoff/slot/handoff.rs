@@ -62,10 +62,12 @@ impl SlotState {
 
     /// Adds the keys that a handoff names. A copy is ignored if the slot is open, because its actors may have run since.
     pub(crate) fn receive_keys(&mut self, handoff: &HandoffState, now: Instant) {
-        if handoff.is_fresh || self.phase != Phase::Open {
-            let placeholders = handoff.states.iter().filter(|(_, state)| state.is_placeholder());
-            self.resumable
-                .extend(placeholders.map(|(key, state)| (key.clone(), state.last_request.unwrap_or(now))));
+        for (key, state) in &handoff.states {
+            if state.is_placeholder() && (handoff.is_fresh || self.phase != Phase::Open) {
+                self.resumable.insert(key.clone(), state.last_request.unwrap_or(now));
+            } else if handoff.is_fresh {
+                self.refused_states.insert(key.clone(), state.clone());
+            }
         }
     }
 
@@ -187,9 +189,11 @@ impl SlotState {
         self.phase == Phase::Elsewhere && !self.is_draining && (is_owner || responds_to_any_host)
     }
 
-    /// Returns the placeholders for a handoff.
-    pub(crate) fn placeholders(&self) -> impl Iterator<Item = (Arc<str>, SavedState)> {
-        self.resumable.iter().map(|(key, last_request)| (key.clone(), SavedState::placeholder(*last_request)))
+    /// Returns the contents of a handoff.
+    pub(crate) fn states(&self) -> impl Iterator<Item = (Arc<str>, SavedState)> {
+        let placeholders =
+            self.resumable.iter().map(|(key, time)| (key.clone(), SavedState::placeholder(*time)));
+        self.refused_states.clone().into_iter().chain(placeholders)
     }
 
     /// Releases the slot to `requester`. The resumable keys also stay here, because the response may get lost.
@@ -208,7 +212,7 @@ impl SlotState {
             generation: self.generation,
             is_fresh,
             is_used: self.is_used,
-            states: self.placeholders().collect(),
+            states: self.states().collect(),
         };
         Released { slot, handoff, given_to }
     }
@@ -229,7 +233,7 @@ impl SlotState {
         let may_acknowledge = receiver == host || self.owner.as_ref() == Some(host);
         if may_acknowledge && generation == self.generation {
             self.custody = Custody::Confirmed { receiver: receiver.clone(), sent_at: *sent_at };
-            self.resumable.clear();
+            self.clear_keys();
         }
     }
 
