@@ -95,12 +95,6 @@ impl Shop {
         join_all((0..KEYS).map(add_item)).await
     }
 
-    fn counted_losses(&self) -> u64 {
-        let losses =
-            |replica: &Replica| replica.node().metrics().keyed["cart"].lost_states.values().sum::<u64>();
-        self.cluster.all_replicas().iter().map(losses).sum()
-    }
-
     fn mode(&self) -> String {
         format!("fenced: {}", self.is_fenced)
     }

@@ -6,6 +6,7 @@ use actix_memberlist::internal::{
 use actix_memberlist::store::MemoryStore;
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist::{Cluster, Config, MapOptions, Phase, Readiness, ReadinessCheck, SharedMap};
+use memberlist_tests::campaign::spawn;
 use memberlist_tests::members::with_cluster;
 use memberlist_tests::{World, cluster_test, paused, secs};
 
@@ -34,7 +35,7 @@ async fn start_holders(cluster: &TestCluster, count: usize) {
 /// Starts a replica without waiting for its readiness, and returns its node a minute later.
 async fn launch<T: 'static>(cluster: &TestCluster, app: impl AsyncFn(Cluster) -> T + 'static) -> Cluster {
     let starter = cluster.clone();
-    actix::spawn(async move { starter.start(1, app).await });
+    spawn(async move { starter.start(1, app).await });
     cluster.run_for(secs(60)).await;
     cluster.all_replicas().last().unwrap().node().clone()
 }

@@ -86,7 +86,6 @@ struct Cart {
     #[serde(skip_serializing_if = "Option::is_none")]
     payment: Option<Payment>,
     #[serde(skip_serializing)]
-    #[expect(dead_code, reason = "the field is removed on purpose")]
     removed: IgnoredAny,
 }
 
@@ -143,7 +142,7 @@ fn unknown_fields_stay_in_structs_maps_and_tagged_enums_with_their_exact_values(
 #[test]
 fn fields_of_a_removed_value_do_not_return_with_the_next_value() {
     let changes: [fn(&mut Cart); 2] =
-        [|cart| cart.by_name.clear(), |cart| drop(cart.by_name.insert("a".into(), Line { n: 1 }))];
+        [|cart| cart.by_name.clear(), |cart| _ = cart.by_name.insert("a".into(), Line { n: 1 })];
     let text = changed(r#"{"by_name":{"a":{"n":1,"tax":7}},"tip":1}"#, &changes).unwrap();
     assert_eq!(text, r#"{"by_name":{"a":{"n":1}},"tip":1}"#);
 }
