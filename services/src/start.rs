@@ -14,7 +14,7 @@ use crate::registry::shared::Registry;
 use crate::scheduler::JobControls;
 use crate::services::Services;
 use crate::singleton::node_jobs::NodeSingletons;
-use crate::topic::{self, NodeTopics};
+use crate::topic::{self, Inheritance, NodeTopics};
 
 /// The default size limit of the registry on each node, in bytes. It allows about 200,000 entries.
 pub const MAX_BYTES: usize = 64 << 20;
@@ -87,6 +87,8 @@ fn find_or_start(node: &Cluster, max_bytes: usize) -> Result<Arc<Registry>, Stop
             Box::new(NodeLimiters::default()),
             Box::new(Answers::default()),
             Box::new(NodeEligibility::default()),
+            // This comes last, so that a leave hands off the messages that singletons have published.
+            Box::new(Inheritance::default()),
         ]),
     };
     let registry = Arc::new(Registry::new(node, max_bytes, extensions));

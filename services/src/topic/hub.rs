@@ -14,12 +14,13 @@ use std::time::{Duration, Instant};
 use actix::Recipient;
 use actix_memberlist::internal::{SavedSpan, decode_received, lock, now, report_unreadable, spawn};
 use actix_memberlist::peer_messages::FromPeer;
-use actix_memberlist::{NodeId, PeerMessage, from_bytes, to_bytes};
+use actix_memberlist::{MessageType, NodeId, PeerMessage, from_bytes, to_bytes};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
 use super::TopicKey;
 use super::fan_out::{Counts, FanOut};
+use super::handoff::{self, Retained};
 use super::kept::{KeepsLast, Kept, Retention};
 use super::merge::{MERGE_TIMEOUT, Merge, PublishingTimes};
 use super::publication::{Position, Publication};
@@ -30,7 +31,7 @@ use crate::registry::shared::Registry;
 
 /// A hub merges replays only if the first one begins this soon after the hub has opened. A later notice comes from a
 /// publisher that has only begun to retain messages.
-const MAX_MERGE_AGE: Duration = Duration::from_secs(10);
+pub(super) const MAX_MERGE_AGE: Duration = Duration::from_secs(10);
 
 /// A hub of any message type.
 pub(super) trait AnyHub: Any + Send + Sync {
@@ -38,6 +39,9 @@ pub(super) trait AnyHub: Any + Send + Sync {
     fn report_possible_loss(&self);
 
     fn counts(&self) -> Counts;
+
+    /// Starts to fetch and replay the retained messages of the publishers that have left.
+    fn fetch_inherited(self: Arc<Self>, registry: &Arc<Registry>);
 }
 
 /// Receives the messages of a topic on behalf of all local subscribers.
@@ -53,10 +57,13 @@ struct State<M> {
     sequences: BTreeMap<NodeId, SequenceState>,
     /// The retained messages, which are replayed to new subscribers.
     kept: Kept,
-    /// When the hub opened. `None` once a publisher has announced retained messages.
-    opened_at: Option<Instant>,
+    opened_at: Instant,
+    /// Whether a publisher has announced retained messages.
+    has_notice: bool,
     /// Holds back all arrivals while the replays of several publishers are being merged.
     merge: Option<Box<Merge<Arrival<M>>>>,
+    /// Whether the hub is still fetching the retained messages of the publishers that have left.
+    is_fetching: bool,
 }
 
 /// A message or a notice from a publisher.
@@ -82,8 +89,10 @@ impl<M: PeerMessage + Sync> Hub<M> {
         let state = State {
             sequences: BTreeMap::new(),
             kept: Kept::new(kept_bytes),
-            opened_at: Some(now()),
+            opened_at: now(),
+            has_notice: false,
             merge: None,
+            is_fetching: false,
         };
         let services = Arc::downgrade(registry);
         Self { state: Mutex::new(state), fan_out: Arc::new(fan_out), topic, services }
@@ -92,7 +101,8 @@ impl<M: PeerMessage + Sync> Hub<M> {
     /// Adds a subscriber, and sends it the retained messages.
     pub(super) fn add_subscriber(&self, recipient: Recipient<TopicEvent<M>>) -> Arc<Subscriber<M>> {
         // The lock keeps a new message from arriving between the replay and the subscription.
-        let state = lock(&self.state);
+        let mut state = lock(&self.state);
+        self.forget_departed(&mut state);
         for kept in state.kept.messages() {
             match kept.bytes.map(|bytes| from_bytes(bytes)) {
                 Some(Ok(message)) => replay(&recipient, kept.from, kept.missed, Some(message)),
@@ -143,19 +153,14 @@ impl<M: PeerMessage + Sync> Hub<M> {
         self.deliver(&mut state.kept, arrival)
     }
 
-    /// Starts to track the sequence numbers of a publisher, given its first publication. Also discards the state of
-    /// the publishers that the registry no longer knows.
+    /// Starts to track the sequence numbers of a publisher, given its first publication.
     fn add_publisher<'a>(
         &self,
         state: &'a mut State<M>,
         from: &NodeId,
         publication: &Publication<M>,
     ) -> &'a mut SequenceState {
-        if let Some(services) = self.services.upgrade() {
-            let table = &services.read().table;
-            state.sequences.retain(|node, _| table.knows(node));
-            state.kept.retain_publishers(|node| table.knows(node));
-        }
+        self.forget_departed(state);
 
         let position = publication.position();
         let first_number = match publication {
@@ -163,6 +168,46 @@ impl<M: PeerMessage + Sync> Hub<M> {
             Publication::Message(..) | Publication::Piece { .. } => position.number,
         };
         state.sequences.entry(from.clone()).or_insert(SequenceState::new(position.epoch, first_number))
+    }
+
+    /// Discards the state of the publishers that the registry no longer knows, unless their messages are still retained.
+    fn forget_departed(&self, state: &mut State<M>) {
+        // Until the replays have ended, their sequence numbers are needed to recognize duplicates.
+        if state.is_fetching || now() < state.opened_at + MAX_MERGE_AGE + MERGE_TIMEOUT {
+            return;
+        }
+        let Some(services) = self.services.upgrade() else { return };
+        let table = &services.read().table;
+        state.kept.forget_superseded(|node| !table.knows(node));
+        state.sequences.retain(|node, _| table.knows(node) || state.kept.has_publisher(node));
+    }
+
+    /// Handles inherited messages as if their publisher had sent them. Their sequence numbers reveal duplicates.
+    fn replay(
+        self: &Arc<Self>,
+        Retained { publisher: (name, run), description, notice, ages, pieces, .. }: Retained,
+    ) {
+        let from = NodeId::new(name, run);
+        self.on_retention_notice(FromPeer { from: from.clone(), msg: notice });
+        if let Some(merge) = &mut lock(&self.state).merge {
+            merge.ages.insert(from.clone(), ages);
+        }
+
+        // The notices before and after the messages report those that were evicted, or cannot be decoded.
+        let notice_before = |number: u64| {
+            let at = Position { epoch: notice.epoch, number: number.saturating_sub(1) };
+            (Publication::Last { first: notice.first, at }, 0)
+        };
+        let mut publications = vec![notice_before(notice.first)];
+        if MessageType::of::<M>().check_written_as(&description).is_ok() {
+            publications
+                .extend(pieces.iter().filter_map(|piece| Some((from_bytes(piece).ok()?, piece.len()))));
+        }
+        publications.push(notice_before(notice.live));
+
+        for (msg, bytes) in publications {
+            self.receive(FromPeer { from: from.clone(), msg }, bytes);
+        }
     }
 
     /// Decodes a message that has arrived in pieces, and reports a failure. The link that carried the pieces saw only
@@ -216,9 +261,9 @@ impl<M: PeerMessage + Sync> Hub<M> {
     pub(super) fn on_retention_notice(self: &Arc<Self>, FromPeer { from, msg }: FromPeer<KeepsLast>) {
         let state = &mut *lock(&self.state);
         // Only the first notice can begin a merge.
-        let opened_at = state.opened_at.take();
-        if opened_at.is_some_and(|opened_at| now() < opened_at + MAX_MERGE_AGE) {
-            state.merge = self.begin_merge(&from);
+        let had_notice = std::mem::replace(&mut state.has_notice, true);
+        if !had_notice && now() < state.opened_at + MAX_MERGE_AGE {
+            state.merge = self.begin_merge(&from, state.is_fetching);
         }
 
         state.kept.apply_notice(from, msg);
@@ -226,8 +271,12 @@ impl<M: PeerMessage + Sync> Hub<M> {
     }
 
     /// Asks the nodes that may retain messages when they published them. Returns `None` if there is nothing to merge,
-    /// because `first_publisher` is the only such node.
-    fn begin_merge(self: &Arc<Self>, first_publisher: &NodeId) -> Option<Box<Merge<Arrival<M>>>> {
+    /// because `first_publisher` is the only such node, and no inherited messages can follow.
+    fn begin_merge(
+        self: &Arc<Self>,
+        first_publisher: &NodeId,
+        is_fetching: bool,
+    ) -> Option<Box<Merge<Arrival<M>>>> {
         let services = self.services.upgrade()?;
         let node = services.node.upgrade()?;
 
@@ -236,7 +285,7 @@ impl<M: PeerMessage + Sync> Hub<M> {
         let marks = state.table.of_name(RETAINS).filter(|mark| !mark.is_unreachable());
         let publishers: Vec<NodeId> = marks.map(|mark| mark.node.clone()).collect();
         drop(state);
-        if publishers.iter().all(|publisher| publisher == first_publisher) {
+        if !is_fetching && publishers.iter().all(|publisher| publisher == first_publisher) {
             return None;
         }
 
@@ -275,7 +324,7 @@ impl<M: PeerMessage + Sync> Hub<M> {
             let next_number = state.sequences.get(publisher).map(|sequence| sequence.next_number);
             state.kept.is_replayed(publisher, next_number)
         };
-        if merge.is_complete(has_replayed) {
+        if merge.is_full() || (!state.is_fetching && merge.has_all_replays(has_replayed)) {
             self.end_merge(state);
         }
     }
@@ -290,6 +339,25 @@ impl<M: PeerMessage + Sync> Hub<M> {
 }
 
 impl<M: PeerMessage + Sync> AnyHub for Hub<M> {
+    fn fetch_inherited(self: Arc<Self>, registry: &Arc<Registry>) {
+        let Some(node) = registry.node.upgrade().filter(|_| handoff::may_have_heirs(registry)) else {
+            return;
+        };
+        lock(&self.state).is_fetching = true;
+
+        let registry = registry.clone();
+        let _ = spawn(&node, async move {
+            let is_complete =
+                handoff::fetch(&registry, (&self.topic).into(), |retained| self.replay(retained)).await;
+            if !is_complete {
+                self.report_possible_loss();
+            }
+            let state = &mut *lock(&self.state);
+            state.is_fetching = false;
+            self.end_merge_if_complete(state);
+        });
+    }
+
     fn report_possible_loss(&self) {
         // `Missed(0)` stands for an unknown number of messages.
         let event = Event { missed: Some(0), message: None, is_kept: false, span: SavedSpan::current() };

@@ -33,6 +33,15 @@ pub(super) struct KeepsLast {
     pub(super) live: u64,
 }
 
+impl KeepsLast {
+    /// Returns whether the publishers that began after this publisher's last message have `count` messages together.
+    /// `spans` has the time of the first message and the number of messages of each publisher.
+    pub(super) fn is_superseded<T: Ord>(&self, last_time: Option<T>, spans: &[(Option<T>, usize)]) -> bool {
+        let later = spans.iter().filter(|(first_time, _)| *first_time > last_time);
+        later.map(|(_, len)| *len as u64).sum::<u64>() >= self.count
+    }
+}
+
 /// The retained messages of one topic.
 #[derive(Default)]
 pub(super) struct Kept {
@@ -165,8 +174,18 @@ impl Kept {
         messages
     }
 
-    /// Discards the retained messages of nodes for which `is_known` returns `false`.
-    pub(super) fn retain_publishers(&mut self, is_known: impl Fn(&NodeId) -> bool) {
-        self.by_publisher.retain(|node, _| is_known(node));
+    /// Discards the messages of the nodes that are gone, once the messages of other such nodes have superseded them.
+    pub(super) fn forget_superseded(&mut self, is_gone: impl Fn(&NodeId) -> bool) {
+        let gone = self.by_publisher.iter().filter(|(node, _)| is_gone(node));
+        let span =
+            |messages: &Recent| (messages.pieces_from(0).next().map(|piece| piece.time), messages.len());
+        let spans: Vec<_> = gone.map(|(_, publisher)| span(&publisher.messages)).collect();
+        self.by_publisher.retain(|node, publisher| {
+            !is_gone(node) || !publisher.notice.is_superseded(publisher.messages.last_time(), &spans)
+        });
+    }
+
+    pub(super) fn has_publisher(&self, node: &NodeId) -> bool {
+        self.by_publisher.contains_key(node)
     }
 }

@@ -83,6 +83,19 @@ impl PublishingTimes {
 }
 
 impl Ages {
+    /// Returns when the messages were published, oldest first.
+    pub(super) fn times(&self) -> impl DoubleEndedIterator<Item = u64> {
+        self.ages.iter().map(|age| self.now.saturating_sub(*age))
+    }
+
+    /// Makes the ages refer to a later time on the same clock.
+    pub(super) fn advance_to(&mut self, now: u64) {
+        for age in &mut self.ages {
+            *age = age.saturating_add(now.saturating_sub(self.now));
+        }
+        self.now = now;
+    }
+
     /// Returns when a message was published. The result never decreases from one message to the next.
     fn time_of(&self, position: Position) -> u64 {
         // A message from before the publisher restarted its numbers comes first, and one from after that comes last.
@@ -107,7 +120,7 @@ pub(super) struct Merge<T> {
     held_bytes: usize,
     /// The number of nodes that have not responded yet.
     pending_responses: usize,
-    ages: BTreeMap<NodeId, Ages>,
+    pub(super) ages: BTreeMap<NodeId, Ages>,
 }
 
 struct Held<T> {
@@ -133,11 +146,12 @@ impl<T> Merge<T> {
         }
     }
 
-    /// Returns whether the merge must end, because all replays have arrived or a limit is reached.
-    pub(super) fn is_complete(&self, has_replayed: impl Fn(&NodeId) -> bool) -> bool {
-        let has_all_replays = self.pending_responses == 0 && self.ages.keys().all(has_replayed);
-        let is_full = self.held.len() >= MAX_HELD || self.held_bytes >= MAX_BYTES;
-        has_all_replays || is_full
+    pub(super) fn has_all_replays(&self, has_replayed: impl Fn(&NodeId) -> bool) -> bool {
+        self.pending_responses == 0 && self.ages.keys().all(has_replayed)
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.held.len() >= MAX_HELD || self.held_bytes >= MAX_BYTES
     }
 
     /// Returns the messages in the order of their publication. The messages without a known time come last.

@@ -34,6 +34,7 @@ mod departures;
 mod destination;
 mod fan_out;
 mod group;
+mod handoff;
 mod hub;
 mod kept;
 mod merge;
@@ -52,6 +53,7 @@ mod subscriber;
 mod upkeep;
 
 use self::behind::sync_hubs;
+pub(crate) use self::handoff::Inheritance;
 pub(crate) use self::node_topics::NodeTopics;
 pub use self::publication::MAX_PUBLISHED;
 use self::publisher::Publisher;
@@ -190,6 +192,10 @@ impl<M: PeerMessage + Sync> Topic<M> {
     /// 4,096 messages or 4 MiB are retained per topic. When the node's total budget runs low, it evicts the
     /// messages of the topics that have been idle longest. A subscriber receives [`TopicEvent::Missed`] for
     /// evicted messages.
+    ///
+    /// A node that leaves hands its retained messages to a peer, so they survive a deploy. They are dropped once
+    /// later publishers have handed off `count` newer messages. A node takes over at most 32 MiB. A crash
+    /// loses the messages that the node has retained or taken over, and so does a stop of all nodes.
     ///
     /// The total budget is 64 MiB. A wrong clock disturbs the merged order by at most one round trip. A new
     /// subscriber waits up to two seconds for a slow publisher, and receives its messages later otherwise.

@@ -19,6 +19,7 @@ use super::TopicKey;
 use super::behind::sync_hubs;
 use super::departures::Departures;
 use super::fan_out::FanOut;
+use super::handoff::HEIR_MARK;
 use super::hub::{AnyHub, Hub};
 use super::kept::RETAINS_LABEL;
 use super::publishers::Publishers;
@@ -46,6 +47,8 @@ pub(crate) struct NodeTopics {
     pub(super) losses: Mutex<BTreeSet<(NodeId, u64)>>,
     /// Whether the upkeep task must free old messages and unused topics.
     pub(super) needs_sweep: AtomicBool,
+    /// Whether this node has learned of an heir, which its new hubs have not asked yet.
+    pub(super) has_new_heir: AtomicBool,
     /// Wakes the task in [`upkeep`](super::upkeep).
     pub(super) has_work: Notify,
     /// Whether this node has the registry entry [`RETAINS`].
@@ -112,6 +115,10 @@ impl NodeTopics {
 impl Extension for NodeTopics {
     fn on_hub_event(&self, event: &Event, local_id: &NodeId) {
         self.publishers().on_hub_event(event, local_id);
+        if matches!(event, Event::Up(entry) if &*entry.record.name == HEIR_MARK) {
+            self.has_new_heir.store(true, Relaxed);
+            self.has_work.notify_one();
+        }
     }
 
     fn on_member(&self, transition: &Transition) {
@@ -178,6 +185,7 @@ pub(super) fn subscribe<M: PeerMessage + Sync>(
     // Add the subscriber first, because a message may arrive as soon as the hub is registered.
     let subscriber = hub.add_subscriber(recipient);
     if is_new {
+        hub.clone().fetch_inherited(registry);
         let registered = register_hub(registry, &key, &hub)?;
         hubs.open.insert(HubKey::of::<M>(&key), registered);
     }
@@ -271,12 +279,13 @@ pub(super) fn mark_as_retaining(registry: &Arc<Registry>) {
         return;
     }
 
-    // The entry has no actor that could stop, and it receives no messages.
-    let record = Record { name: RETAINS.into(), kind: RETAINS.into(), label: None, role: Role::Hub };
-    let is_connected = Arc::new(|| true);
-    match Registration::register_shared(registry, record, is_connected, None, |_, _| Ok(None)) {
-        Ok(registration) => registration.detach(),
-        // The next call tries again.
-        Err(_) => is_marked.store(false, Relaxed),
-    }
+    // After an error, the next call tries again.
+    is_marked.store(register_mark(registry, RETAINS).is_ok(), Relaxed);
+}
+
+/// Adds a registry entry that has no actor that could stop, and receives no messages.
+pub(super) fn register_mark(registry: &Arc<Registry>, name: &str) -> Result<(), ServicesError> {
+    let record = Record { name: name.into(), kind: RETAINS.into(), label: None, role: Role::Hub };
+    Registration::register_shared(registry, record, Arc::new(|| true), None, |_, _| Ok(None))?.detach();
+    Ok(())
 }

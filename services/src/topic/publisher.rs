@@ -7,7 +7,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use actix_memberlist::internal::{LogLimiter, TopicCounters, lock, max_ordered, send_encoded};
-use actix_memberlist::{Cause, Cluster, NodeId, NotSent, PeerMessage, SendError, Sent, TraceContext};
+use actix_memberlist::{
+    Cause, Cluster, MessageType, NodeId, NotSent, PeerMessage, SendError, Sent, TraceContext,
+};
 use bytes::Bytes;
 use tokio::time::Instant;
 
@@ -15,6 +17,8 @@ use super::TopicKey;
 use super::common::Common;
 use super::departures::Finished;
 use super::destination::{CatchUpState, Destination, NewMessage, SendEncoded};
+use super::handoff::Retained;
+use super::kept::KeepsLast;
 use super::merge::Ages;
 use super::publication::{
     AnyMessage, MAX_SHORT_MESSAGE, Position, Publication, PublicationBuffer, encode_pieces, max_piece,
@@ -47,6 +51,8 @@ pub(super) struct PublisherState {
     /// The sequence number of the oldest message that may be replayed to new subscribers as a retained
     /// message.
     retention_start: u64,
+    /// Replaces `retention_start` after a rejoin, because an heir replays the earlier messages.
+    handed_off_before: u64,
     pub(super) last_rejoin: Option<Rejoin>,
     buffer: PublicationBuffer,
     /// Until this time, a further message need not update the time of the node's last publication in [`Common`].
@@ -58,6 +64,7 @@ pub(super) struct PublisherState {
     /// Whether a KIND mismatch has been logged for this topic.
     has_warned: bool,
     pub(super) send_encoded: SendEncoded,
+    message_type: fn() -> MessageType,
 }
 
 /// The point at which this node rejoined the cluster as a new instance.
@@ -86,6 +93,14 @@ impl PublisherState {
     #[inline]
     pub(super) fn oldest_buffered_number(&self) -> u64 {
         self.recent.first_number().unwrap_or(self.last_number + 1)
+    }
+
+    /// Returns the ages of the buffered messages from the sequence number `oldest` onwards.
+    fn ages_from(&self, oldest: u64, wall_clock: u64) -> Ages {
+        let first = Position { epoch: self.epoch, number: self.oldest_buffered_number().max(oldest) };
+        let last_pieces = self.recent.pieces_from(first.number).filter(|piece| piece.is_last);
+        let ages = last_pieces.map(|piece| piece.time.elapsed().as_micros() as u64).collect();
+        Ages { first, ages, now: wall_clock }
     }
 
     /// Logs a warning that subscribers expect a different message KIND. The warning is logged only once per
@@ -206,6 +221,7 @@ impl Publisher {
             destinations: Vec::new(),
             recent: Recent::new(common.buffered_bytes.clone()),
             retention_start: 1,
+            handed_off_before: 1,
             last_rejoin: None,
             buffer: PublicationBuffer::default(),
             recorded_until: None,
@@ -213,6 +229,7 @@ impl Publisher {
             other_kinds,
             has_warned: false,
             send_encoded: |peer, bytes| send_encoded::<Publication<M>>(peer, bytes),
+            message_type: MessageType::of::<M>,
         };
 
         Self { state: Mutex::new(state), common, counters, is_scheduled: AtomicBool::new(false) }
@@ -263,20 +280,30 @@ impl Publisher {
     /// in microseconds since 1970.
     pub(super) fn ages(&self, wall_clock: u64) -> Option<Ages> {
         let state = self.lock();
-        let now = Instant::now();
         let retained_count = state.recent.retained_count();
-        if retained_count == 0 {
+        let oldest_needed = state.last_number.saturating_sub(retained_count + EXTRA_AGES);
+        (retained_count > 0 && !state.recent.is_empty()).then(|| state.ages_from(oldest_needed, wall_clock))
+    }
+
+    /// Returns the retained messages for an heir, if there are any.
+    pub(super) fn hand_off(&self, local_id: &NodeId, wall_clock: u64) -> Option<Retained> {
+        let mut state = self.lock();
+        let count = state.recent.retained_count();
+        let live = state.last_number + 1;
+        let first = live.saturating_sub(count).max(state.retention_start);
+        if first >= live {
             return None;
         }
 
-        let oldest_buffered = state.recent.first_number()?;
-        let oldest_needed = state.last_number.saturating_sub(retained_count + EXTRA_AGES);
-        let first = Position { epoch: state.epoch, number: oldest_buffered.max(oldest_needed) };
-
-        let last_pieces = state.recent.pieces_from(first.number).filter(|piece| piece.is_last);
-        let ages =
-            last_pieces.map(|piece| now.saturating_duration_since(piece.time).as_micros() as u64).collect();
-        Some(Ages { first, ages, now: wall_clock })
+        state.handed_off_before = live;
+        Some(Retained {
+            topic: (&state.topic).into(),
+            publisher: (local_id.name().to_owned(), local_id.run()),
+            description: Bytes::copy_from_slice((state.message_type)().description()),
+            notice: KeepsLast { epoch: state.epoch, count, first, live },
+            ages: state.ages_from(first, wall_clock),
+            pieces: state.recent.pieces_from(first).map(|piece| piece.bytes.clone()).collect(),
+        })
     }
 
     /// Adds a hub that has opened, or resumes a [suspended](Self::suspend_hub) hub.
@@ -333,6 +360,7 @@ impl Publisher {
         let mut state = self.lock();
         let next_number = state.last_number + 1;
         state.last_rejoin = Some(Rejoin { time: Instant::now(), first_number: next_number });
+        state.retention_start = state.retention_start.max(state.handed_off_before);
         for destination in &mut state.destinations {
             destination.restart_sequence(next_number);
         }

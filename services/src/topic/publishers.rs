@@ -73,6 +73,10 @@ impl Publishers {
         publisher
     }
 
+    pub(super) fn all(&self) -> Vec<Arc<Publisher>> {
+        self.by_topic.values().cloned().collect()
+    }
+
     pub(super) fn get(&self, name: &Arc<str>, kind: &str) -> Option<&Arc<Publisher>> {
         // A direct lookup would need a `'static` KIND.
         let (_, publisher) =

@@ -29,8 +29,8 @@ pub(super) const MAX_TOTAL_BYTES: usize = 64 << 20;
 
 /// The memory overhead that is counted for each buffered message, in bytes. `TOPIC_OVERHEAD` is counted once
 /// for each topic that retains messages.
-const MESSAGE_OVERHEAD: usize = 64;
-const TOPIC_OVERHEAD: usize = 1024;
+pub(super) const MESSAGE_OVERHEAD: usize = 64;
+pub(super) const TOPIC_OVERHEAD: usize = 1024;
 
 /// The maximum number of evicted messages whose publishing time is remembered. `MIN_MARK_GAP` is the minimum
 /// interval between two remembered times.

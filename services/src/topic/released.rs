@@ -6,6 +6,7 @@ use memberlist_catalog::{Catalog, message};
 use serde::{Deserialize, Serialize};
 
 use super::departures::Finished;
+use super::handoff::{GetRetained, HEIR_MARK, Retained};
 use super::kept::{KeepsLast, RETAINS_LABEL};
 use super::merge::GetAges;
 use super::publication::Publication;
@@ -22,4 +23,7 @@ pub(crate) fn add(catalog: &mut Catalog) {
     message!(catalog, GetAges);
     message!(catalog, KeepsLast).constant("label of the publisher's registry entry", RETAINS_LABEL);
     message!(catalog, Publication<Text>);
+    message!(catalog, Retained);
+    message!(catalog, GetRetained);
+    catalog.entry(HEIR_MARK);
 }

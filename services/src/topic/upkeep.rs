@@ -25,6 +25,8 @@ use super::TopicKey;
 use super::behind::sync_hubs;
 use super::common::Common;
 use super::departures::{AffectedHubs, Finished};
+use super::handoff;
+use super::hub::MAX_MERGE_AGE;
 use super::kept::KeepsLast;
 use super::merge::{Ages, GetAges, wall_clock};
 use super::node_topics::NodeTopics;
@@ -42,12 +44,13 @@ const NOTICE_TIMEOUT: Duration = Duration::from_millis(50);
 const MAX_EXAMINED_AT_LEAVE: usize = 16 * SLICE;
 
 /// The number of the handler for messages that are addressed to the node itself, and not to a registration.
-const DEFAULT_HANDLER: u64 = 0;
+pub(super) const DEFAULT_HANDLER: u64 = 0;
 
 /// Starts the background work, which ends with the node.
 pub(crate) fn start(registry: &Arc<Registry>, node: &Cluster) -> Result<(), Stopped> {
     let observer = Observer { registry: Arc::downgrade(registry) };
     observe_links(node, Box::new(observer));
+    handoff::start(registry, node)?;
 
     let services = Arc::downgrade(registry);
     let on_finished = move |FromPeer { from, msg }| {
@@ -98,7 +101,12 @@ async fn run(registry: Arc<Registry>) {
         }
         run_retries(&registry).await;
 
+        let had_departures = lock(&topics.departures).has_possible_losses();
         let affected_hubs = lock(&topics.departures).take_due(now());
+        let are_departures_due = had_departures && !lock(&topics.departures).has_possible_losses();
+        if topics.has_new_heir.swap(false, Relaxed) || are_departures_due {
+            fetch_for_new_hubs(&registry);
+        }
         if let Some(affected_hubs) = affected_hubs {
             report_possible_loss(topics, affected_hubs).await;
         }
@@ -106,6 +114,17 @@ async fn run(registry: Arc<Registry>) {
         let needs_sweep = topics.needs_sweep.swap(false, Relaxed);
         if needs_sweep {
             sweep(&registry).await;
+        }
+    }
+}
+
+/// Lets the new hubs ask the heirs again, because a publisher may have left before it knew those hubs, or a hub may
+/// have opened before this node joined.
+fn fetch_for_new_hubs(registry: &Arc<Registry>) {
+    let now = now();
+    for open in NodeTopics::of(registry).hubs().open.values() {
+        if now < open.opened_at + MAX_MERGE_AGE {
+            open.hub.clone().fetch_inherited(registry);
         }
     }
 }

@@ -52,6 +52,152 @@ fn retained_messages_of_several_publishers_are_replayed_in_the_order_of_publicat
     }
 }
 
+/// Returns what a new subscriber receives within 300 ms.
+async fn replay(cluster: &TestCluster, replica: usize) -> Vec<Option<u32>> {
+    let received = subscribe(cluster, replica);
+    cluster.run_for(ms(300)).await;
+    numbers(&received)
+}
+
+#[test]
+fn retained_messages_survive_deploys_in_the_order_of_publication() {
+    for (replicas, order) in
+        [(1, DeployOrder::StartFirst), (3, DeployOrder::StartFirst), (3, DeployOrder::InPlace)]
+    {
+        for seed in seeds(1..4) {
+            TestCluster::run(seed, async |cluster| {
+                cluster.start(replicas, start).await;
+                cluster.set_clock(0, cluster.now() + secs(600));
+                for number in 1..=9 {
+                    let publisher = topic(&cluster, number as usize % replicas).keep_last(6 / replicas);
+                    publisher.publish(&Price(number)).unwrap().await;
+                    cluster.run_for(ms(100)).await;
+                }
+
+                // No later replica calls `keep_last`.
+                let mut deploy = Deploy::default();
+                deploy.order = order;
+                for _ in 0..2 {
+                    cluster.deploy(&deploy, start).await;
+                }
+                topic(&cluster, 0).keep_last(1).publish(&Price(10)).unwrap().await;
+                cluster.run_for(secs(1)).await;
+
+                let expected: Vec<_> = (4..=10).map(Some).collect();
+                for replica in (0..replicas).chain(0..replicas) {
+                    assert_eq!(replay(&cluster, replica).await, expected, "{replicas} replicas, {order:?}");
+                }
+            });
+        }
+    }
+}
+
+#[test]
+fn subscribers_that_start_with_their_replica_get_each_retained_message_once() {
+    for order in [DeployOrder::StartFirst, DeployOrder::InPlace] {
+        for seed in seeds(1..6) {
+            TestCluster::run(seed, async |cluster| {
+                let app = async |node| {
+                    let (recorder, received) = subscriber::<Price>();
+                    let topic = start(node).await.topic::<Price>("prices").keep_last(3);
+                    topic.subscribe(recorder).unwrap().detach();
+                    (topic, received)
+                };
+                cluster.start(3, app).await;
+                let (topic, _) = cluster.app::<(Topic<Price>, Records<Received>)>(0);
+                for number in 1..=5 {
+                    topic.publish(&Price(number)).unwrap().await;
+                }
+
+                let mut deploy = Deploy::default();
+                deploy.order = order;
+                for _ in 0..2 {
+                    cluster.deploy(&deploy, app).await;
+                    cluster.run_for(secs(5)).await;
+                    for replica in 0..3 {
+                        let (_, received) = cluster.app::<(Topic<Price>, Records<Received>)>(replica);
+                        // A replica may leave before it knows the new subscriber, which counts as a possible loss.
+                        received.borrow_mut().retain(|event| *event != Received::Missed(0));
+                        assert_eq!(numbers(&received), [3, 4, 5].map(Some), "{order:?}, on {replica}");
+                    }
+                }
+            });
+        }
+    }
+}
+
+#[test]
+fn retained_messages_of_a_replica_that_has_left_go_once_as_many_newer_ones_are_retained() {
+    TestCluster::run(1, async |cluster| {
+        cluster.start(3, start).await;
+        // The hub of this replica stays open, and has its own copy.
+        let received = subscribe(&cluster, 0);
+        cluster.run_for(secs(20)).await;
+        for (number, expected) in [(1, vec![1]), (2, vec![1, 2]), (3, vec![2, 3]), (4, vec![3, 4])] {
+            topic(&cluster, 2).keep_last(2).publish(&Price(number)).unwrap().await;
+            cluster.terminate(2, secs(10)).await;
+            cluster.start(1, start).await;
+            cluster.run_for(secs(600)).await;
+
+            let expected: Vec<_> = expected.into_iter().map(Some).collect();
+            for replica in [0, 2] {
+                assert_eq!(replay(&cluster, replica).await, expected, "on {replica}");
+            }
+        }
+        assert_eq!(numbers(&received), [1, 2, 3, 4].map(Some));
+    });
+}
+
+#[test]
+fn retained_messages_survive_replicas_that_leave_together() {
+    for seed in seeds(1..6) {
+        TestCluster::run(seed, async |cluster| {
+            cluster.start(3, start).await;
+            for replica in 1..3 {
+                topic(&cluster, replica).keep_last(2).publish(&Price(replica as u32)).unwrap().await;
+                cluster.run_for(ms(100)).await;
+            }
+            let [first, second] = [1, 2].map(|replica| cluster.node(replica));
+            let _ = tokio::join!(first.leave(secs(10)), second.leave(secs(10)));
+            assert_eq!(replay(&cluster, 0).await, [Some(1), Some(2)]);
+        });
+    }
+}
+
+#[test]
+fn retained_messages_are_replayed_once_after_their_publisher_has_rejoined() {
+    TestCluster::run(1, async |cluster| {
+        cluster.start(2, start).await;
+        topic(&cluster, 0).keep_last(2).publish(&Price(1)).unwrap().await;
+        cluster.node(0).leave(secs(10)).await.unwrap();
+        cluster.node(0).join(&[&cluster.replica(1).addr().to_string()]).await.unwrap();
+        cluster.run_for(secs(5)).await;
+        for replica in 0..2 {
+            assert_eq!(replay(&cluster, replica).await, [Some(1)], "on {replica}");
+        }
+    });
+}
+
+#[test]
+fn retained_messages_of_an_incompatible_type_are_reported_as_missed_after_a_deploy() {
+    #[derive(actix::Message, actix_memberlist::PeerMessage, serde::Serialize, serde::Deserialize)]
+    #[rtype(result = "()")]
+    #[peer_message(kind = "price/1")]
+    struct SignedPrice(i32);
+
+    TestCluster::run(1, async |cluster| {
+        cluster.start(2, start).await;
+        let topic = cluster.app::<Services>(0).topic("prices").keep_last(2);
+        topic.publish(&SignedPrice(-1)).unwrap().await;
+        cluster.rolling_deploy(start).await;
+        cluster.run_for(secs(5)).await;
+
+        let received = subscribe(&cluster, 0);
+        cluster.run_for(secs(1)).await;
+        assert_eq!(received.take(), [Received::Missed(1)]);
+    });
+}
+
 #[test]
 fn paused_publisher_delays_the_replay_of_other_publishers_by_two_seconds_at_most() {
     TestCluster::run(1, async |cluster| {

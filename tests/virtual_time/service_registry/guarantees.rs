@@ -349,7 +349,7 @@ fn last_subscriber_receives_every_message_while_its_peers_are_replaced() {
 }
 
 #[test]
-fn retained_messages_are_lost_in_a_deploy_and_in_a_stop_of_all_replicas() {
+fn retained_messages_survive_a_deploy_but_not_a_stop_of_all_replicas() {
     for is_rolling in [true, false] {
         with_replicas(async |cluster| {
             let topic = cluster.app::<App>(0).services.topic::<Price>("prices").keep_last(1);
@@ -367,7 +367,7 @@ fn retained_messages_are_lost_in_a_deploy_and_in_a_stop_of_all_replicas() {
 
             let after = subscribe(&cluster, 1);
             cluster.run_for(secs(5)).await;
-            assert!(!after.take().iter().any(|event| matches!(event, Received::Price(..))));
+            assert_eq!(matches!(after.take()[..], [Received::Price(_, 7)]), is_rolling);
         });
     }
 }
