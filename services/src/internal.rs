@@ -18,13 +18,3 @@ pub fn session_field<'s>(
 ) -> Option<&'s serde_json::Value> {
     crate::session::field_of(state, field)
 }
-
-/// Like `ClusterSessionStore::end_where`, for an operator's command, which does not belong to any login.
-#[cfg(feature = "session-store")]
-pub async fn end_sessions_where(
-    store: &crate::session::ClusterSessionStore,
-    field: &str,
-    value: &serde_json::Value,
-) -> Result<usize, crate::session::SessionError> {
-    store.end_where_for_operator(field, value).await
-}

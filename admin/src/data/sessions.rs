@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use actix_memberlist::internal::lock;
-use actix_memberlist_services::internal::{end_sessions_where, session_field};
+use actix_memberlist_services::internal::session_field;
 use actix_memberlist_services::session::{ClusterSessionStore, SessionError};
 use serde::Serialize;
 use serde_json::{Map, Value};
@@ -72,7 +72,7 @@ impl ClusterData {
         let mut total = EndedSessions::default();
         for store in &stores {
             for value in &values {
-                let outcome = end_sessions_where(store, field, value).await;
+                let outcome = store.end_where(field, value).await;
                 total.add(outcome);
             }
         }

@@ -200,7 +200,9 @@ impl<'s> Adapter<'s> {
 
         let may_recreate = !sessions.has_ended(&old_session) && sessions.may_recreate(&old_session);
         let is_stored = if may_recreate {
-            sessions.create(&new_session, base.as_ref(), state, to_duration(ttl), Origin::KnownClient).await?
+            let was_protected = base.as_ref().is_some_and(|base| !base.is_unprotected);
+            let origin = if was_protected { Origin::Renewal } else { Origin::Visit };
+            sessions.create(&new_session, base.as_ref(), state, to_duration(ttl), origin).await?
         } else {
             false
         };

@@ -12,7 +12,7 @@
 //! use actix_web::{App, HttpServer};
 //!
 //! async fn serve(node: &Cluster) -> Result<(), Box<dyn std::error::Error>> {
-//!     let store = ClusterSessionStore::open_with(node, SessionOptions::new().with_readiness_check()).await?;
+//!     let store = ClusterSessionStore::open(node).await?;
 //!     let server = HttpServer::new(move || App::new().wrap(ClusterSessionMiddleware::new(&store)));
 //!     server.bind(("127.0.0.1", 8080))?.run().await?;
 //!     Ok(())

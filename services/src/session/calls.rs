@@ -10,7 +10,6 @@ use super::ending::Ending;
 use super::error::SessionError;
 use super::id::{Hash, Session};
 use super::lookup::{Key, Status};
-use super::other_tasks::Deletion;
 use super::record::Record;
 use super::request::{Intent, Plan, Request, SavedKey};
 use super::sessions::{Origin, Sessions};
@@ -132,7 +131,8 @@ impl<'s> Calls<'s> {
             Status::Expired(session) if self.store.has_unreachable_peers() => Status::Missing(session),
             // The key may have been valid when the request began.
             Status::Invalid(id)
-                if self.request_satisfies(Request::is_slow) && self.sessions.revocations.was_renewed(&id) =>
+                if self.request_satisfies(Request::is_slow)
+                    && self.sessions.revocations.was_replaced(&id) =>
             {
                 Status::Replaced
             }
@@ -165,7 +165,7 @@ impl<'s> Calls<'s> {
 
     /// Decides what to do with a state that the framework saves under a new key.
     pub(super) fn plan(&self) -> Plan {
-        self.with_request(|request| request.plan()).unwrap_or(Plan::Create(Origin::FirstVisit))
+        self.with_request(|request| request.plan()).unwrap_or(Plan::Create(Origin::Visit))
     }
 
     /// Like [`plan`](Self::plan), but discards an empty state that would replace the cookie of a missing or
@@ -201,7 +201,7 @@ impl<'s> Calls<'s> {
             Plan::Replace(old) => {
                 let ended = sessions.end(old, Ending::Renewal).await;
                 sessions.tolerate_non_final(ended)?;
-                sessions.create(&session, None, state, ttl, Origin::KnownClient).await?
+                sessions.create(&session, None, state, ttl, Origin::Renewal).await?
             }
             Plan::Discard => false,
         };
@@ -283,17 +283,14 @@ impl<'s> Calls<'s> {
     /// Deletes a key outside a request. If a request in another task has loaded the session, the current task may work
     /// for it. Only the key ends then, and that request decides whether the deletion was a logout.
     async fn delete_outside_request(&self, key: &impl Key) -> Result<(), SessionError> {
-        let other_tasks = &self.sessions.other_tasks;
         if let Some((session, _)) = self.find_valid(key).await? {
-            let is_loaded_by_request = other_tasks.record_deletion(session.key, Deletion::Pending);
+            let is_loaded_by_request = self.sessions.other_tasks.set_deleted(session.key, true);
             if is_loaded_by_request {
                 return self.sessions.end(&session, Ending::Renewal).await;
             }
         }
 
-        // No request will continue this deletion, so it is a logout. The caller may still be `cycle_id`. That is
-        // recorded, because `cycle_id` and `end_where` in the same task count as a new login.
-        other_tasks.record_cycle(key.hash());
+        // No request will continue this deletion, so it is a logout.
         self.log_out(key).await
     }
 
@@ -308,8 +305,6 @@ impl<'s> Calls<'s> {
         // No request in this task has loaded the session, so the key must be looked up.
         self.ensure_synced().await?;
         let sessions = self.sessions;
-        sessions.other_tasks.record_cycle(key.hash());
-
         let (status, _) = sessions.look_up(key).await?;
         match status {
             Status::Valid(session) | Status::Missing(session) | Status::Expired(session) => {

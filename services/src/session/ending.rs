@@ -55,7 +55,7 @@ impl Sessions {
     /// Adds all revocations that `ending` needs, even if one of them fails. Returns the first error.
     fn add_revocations(&self, session: &Session, ending: Ending) -> Result<(), SessionError> {
         let revoked = match ending {
-            Ending::Renewal => self.revoke(Revocation::Session(session.id.session)),
+            Ending::Renewal => self.revoke(Revocation::Renewal(session.id)),
             Ending::Logout => self.revoke_lineage(session),
         };
         if !self.entries(session.key).any(|write| lacks_id(&write)) {
@@ -63,14 +63,14 @@ impl Sessions {
         }
 
         // An entry of version 0.1.3 has no ID, so only a revocation of its key identifies it if it comes back.
-        let key_revoked = self.revoke(Revocation::Session(session.key));
+        let key_revoked = self.revoke(Revocation::Key(session.key));
         revoked.and(key_revoked)
     }
 
     /// Revokes a session and all its renewals.
     pub(super) fn revoke_lineage(&self, session: &Session) -> Result<(), SessionError> {
         let Session { key, id } = *session;
-        self.revoke(Revocation::Lineage(id.lineage))?;
+        self.revoke(Revocation::Logout(id.lineage))?;
         if session.has_lineage_in_key() {
             return Ok(());
         }
@@ -78,10 +78,10 @@ impl Sessions {
         // Only the session's entries show its lineage. A replica without them guesses that the key is the lineage.
         if !self.has_entries(key) {
             // `id.lineage` may be such a guess, which would not match the entries on other replicas.
-            self.revoke(Revocation::Session(key))?;
+            self.revoke(Revocation::Key(key))?;
         } else if key != id.lineage {
             // This replica knows the real lineage, and also revokes the one that other replicas would guess.
-            self.revoke(Revocation::Lineage(key))?;
+            self.revoke(Revocation::Logout(key))?;
         }
         Ok(())
     }
@@ -90,20 +90,20 @@ impl Sessions {
     pub(super) fn complete_logout(&self, session: &Session) -> Result<(), SessionError> {
         let Session { key, id } = *session;
         self.remove_entries(key);
-        self.revoke(Revocation::Lineage(id.lineage))?;
+        self.revoke(Revocation::Logout(id.lineage))?;
 
         if !session.has_lineage_in_key() && key != id.lineage {
             // The lineage is unknown once the entries are gone, so the key's own revocation would look like a
             // renewal. A tombstone in its place still ends the key.
-            let _ = self.revocations.set.remove(&Revocation::Session(key));
+            let _ = self.revocations.set.remove(&Revocation::Key(key).element());
         }
         Ok(())
     }
 
     /// Notifies the replicas that the client of `old` is getting a new key, so that requests with the old key do
-    /// not touch the new cookie. The notice travels as a revocation, but ends nothing.
+    /// not touch the new cookie.
     pub(super) async fn announce_new_key(&self, old: &Session) -> Result<(), SessionError> {
-        let result = match self.revoke(Revocation::notice_of_new_key(&old.id)) {
+        let result = match self.revoke(Revocation::NewKey(old.id)) {
             Ok(()) => self.confirm_revocations().await,
             Err(error) => Err(error),
         };
@@ -124,7 +124,7 @@ impl Sessions {
 
     /// Adds a revocation, without waiting for the replicas.
     pub(super) fn revoke(&self, revocation: Revocation) -> Result<(), SessionError> {
-        self.revocations.set.insert(revocation).map_err(|error| match error {
+        self.revocations.insert(revocation).map_err(|error| match error {
             ShareError::Full { .. } => SessionError::Revoke(error),
             _ => SessionError::of_write(error),
         })

@@ -1,7 +1,8 @@
 //! Decides which entries a full map of sessions drops first.
 //!
-//! A session whose cookie has never come back, such as that of a crawler, is *unprotected*, and is dropped
-//! before the *protected* sessions.
+//! *Unprotected* sessions are dropped before *protected* sessions. A renewal, as at a login, protects a session. Any
+//! other session becomes protected when its cookie comes back, unless the protected sessions already use a quarter of
+//! the budget. Version 0.1.7 lacks that limit.
 
 use actix_memberlist::internal::{Policy, Rank};
 
@@ -14,16 +15,16 @@ pub(super) static EVICTION: Policy = Policy::new(rank, other_entry_key);
 /// Ranks the encoded record of an entry.
 fn rank(value: &[u8]) -> Rank {
     // `RawRecord` reads only the usual layout, but is faster than `Summary`, which uses serde.
-    let (is_unused, expires) = if let Some(record) = RawRecord::of(value) {
-        (record.is_unused, record.last_expiry())
+    let (is_unprotected, expires) = if let Some(record) = RawRecord::of(value) {
+        (record.is_unprotected, record.last_expiry())
     } else if let Some(summary) = Summary::of(value) {
-        (summary.is_unused, summary.expires.max(summary.keep_until))
+        (summary.is_unprotected, summary.expires.max(summary.keep_until))
     } else {
         // A later release may be able to read the entry.
         return Rank::Protected { expires: u64::MAX };
     };
 
-    if is_unused { Rank::Unprotected { expires } } else { Rank::Protected { expires } }
+    if is_unprotected { Rank::Unprotected { expires } } else { Rank::Protected { expires } }
 }
 
 /// Each session has two entries. Given the map key of one entry, returns the map key of the other.

@@ -32,25 +32,25 @@ impl<'a> RawRecord<'a> {
         let keep_until = fields.take_number(r#","keep_until":"#).unwrap_or(0);
         let id = fields.take_string(r#","id":""#);
         let stamp = fields.take_string(r#","stamp":""#);
-        let is_unused = match fields.rest {
+        let is_unprotected = match fields.rest {
             "" => false,
             r#","unused":true"# => true,
             _ => return None,
         };
 
-        Some(Self { state, changed, written, expires, keep_until, id, stamp, is_unused })
+        Some(Self { state, changed, written, expires, keep_until, id, stamp, is_unprotected })
     }
 
     /// Parses the fields that are still text.
     pub(super) fn parse(self) -> Option<Record> {
-        let Self { state, changed, written, expires, keep_until, id, stamp, is_unused } = self;
+        let Self { state, changed, written, expires, keep_until, id, stamp, is_unprotected } = self;
         let state = serde_json::from_str(state).ok()?;
         let id = match id {
             Some(text) => Some(Id::parse(text)?),
             None => None,
         };
         let stamp = stamp.map(str::to_owned);
-        Some(Record { state, changed, written, expires, keep_until, id, stamp, is_unused })
+        Some(Record { state, changed, written, expires, keep_until, id, stamp, is_unprotected })
     }
 }
 

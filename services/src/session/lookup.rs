@@ -26,7 +26,7 @@ pub(super) enum Status {
     Valid(Session),
     /// The session may be valid on another replica.
     Missing(Session),
-    /// The session has expired, unless another replica has extended it.
+    /// The session has expired, unless another replica has extended it, or has a slower clock.
     Expired(Session),
     /// Another request has just replaced the key, so the client may already have a newer cookie.
     Replaced,
@@ -39,7 +39,12 @@ impl Sessions {
     pub(super) async fn look_up(&self, key: &impl Key) -> Result<(Status, Option<Stored>), SessionError> {
         let key_hash = key.hash();
         // An error of this search is ignored if the session is known to have ended.
-        let found = self.find(key_hash).await;
+        let mut found = self.find(key_hash).await;
+        if self.clock.was_set(self.now()) && self.depends_on_clock(key, &found) {
+            self.clock.compare(&self.local_copy, self.options.timeout).await?;
+            // The comparison may have fetched the session.
+            found = self.find(key_hash).await;
+        }
 
         let stored_id = match &found {
             Ok(Some(stored)) => stored.record.id,
@@ -53,15 +58,24 @@ impl Sessions {
         };
 
         let session = Session { key: key_hash, id };
-        if self.has_ended(&session) {
+        if self.revocations.have_ended(key_hash, Some(&id)) {
             return Ok((self.status_of_ended(&id), None));
         }
 
         match found? {
             Some(stored) if self.rules.have_ended(&stored.record) => Ok((self.status_of_ended(&id), None)),
-            Some(stored) => Ok((Status::Valid(session), Some(stored))),
-            None => Ok((self.status_of_absent(key, session), None)),
+            Some(stored) if !self.is_past_lifetime(&id) => Ok((Status::Valid(session), Some(stored))),
+            _ => Ok((self.status_of_absent(key, session), None)),
         }
+    }
+
+    /// Returns whether a session that is not revoked looks expired or unknown, which a wrong clock can cause.
+    fn depends_on_clock(&self, key: &impl Key, found: &Result<Option<Stored>, SessionError>) -> bool {
+        if let Ok(Some(stored)) = found {
+            return stored.record.id.is_some_and(|id| self.is_past_lifetime(&id));
+        }
+        let id = self.id_of_absent(key, key.hash());
+        !self.revocations.have_ended(key.hash(), id.as_ref())
     }
 
     /// Returns the ID of a session from its expired record, or else from its key.
@@ -72,19 +86,20 @@ impl Sessions {
 
     /// Returns the status of a session for which this replica has no unexpired record.
     fn status_of_absent(&self, key: &impl Key, session: Session) -> Status {
-        let was_removed =
-            self.has_tombstone(session.key) || self.revocations.of_session(session.key).is_some();
+        let was_removed = self.has_tombstone(session.key) || self.revocations.has_key(session.key);
         if was_removed {
             return self.status_of_ended(&session.id);
         }
 
         // Any remaining entries have expired. Without entries, only the age of the key can show an expiry.
-        let has_expired =
-            self.has_entries(session.key) || !self.may_recreate(&session) || key.is_past_first_ttl(self);
+        let has_expired = self.has_entries(session.key)
+            || self.is_past_lifetime(&session.id)
+            || !self.may_recreate(&session)
+            || key.is_past_first_ttl(self);
         if has_expired { Status::Expired(session) } else { Status::Missing(session) }
     }
 
     fn status_of_ended(&self, id: &Id) -> Status {
-        if self.revocations.was_just_renewed(id) { Status::Replaced } else { Status::Invalid(*id) }
+        if self.revocations.was_just_replaced(id) { Status::Replaced } else { Status::Invalid(*id) }
     }
 }

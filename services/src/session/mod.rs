@@ -5,9 +5,8 @@
 //! | `actix-session` 0.12, and `actix-identity` 0.10 | `actix-web`, `session`, or `actix-session-0_12` | `actix_session_0_12` |
 //! | `tower-sessions` 0.15, and `axum-login` 0.19 | `axum`, or `tower-sessions-0_15` | `tower_sessions_0_15` |
 //!
-//! Open a [`ClusterSessionStore`] at startup, with [`SessionOptions::with_readiness_check`],
-//! and give it to the middleware of
-//! that module. Stop the HTTP server before the node leaves, as
+//! Open a [`ClusterSessionStore`] at startup, and give it to the middleware of that module.
+//! Stop the HTTP server before the node leaves, as
 //! [`GracefulShutdown`](actix_memberlist::GracefulShutdown) does, because a node that is leaving refuses writes.
 //!
 //! The [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/services/sessions.md) has an example for
@@ -48,8 +47,8 @@
 //!
 //! Use the framework's own middleware alone only if other code requires its type. An unsynced replica then
 //! waits for ten seconds and responds with status 500. A request in flight during a renewal can log the user
-//! out, and with axum, so can a replica that lacks the session. A login without an earlier session is evicted
-//! first until its cookie comes back. A logout that is not final is only logged.
+//! out, and with axum, so can a replica that lacks the session. A full store can evict a login as early as a
+//! visitor's session. A logout that is not final is only logged.
 //!
 //! If you pass the store to `SessionMiddleware::builder` yourself, or omit the `ClusterSessionLayer`, neither
 //! a logout nor `end_where` ends a concurrent renewal, as with Redis. In these cases, and with
@@ -74,6 +73,7 @@ pub mod actix_session_0_12;
 mod allow_lists;
 mod calls;
 mod catch_up;
+mod clock;
 mod confirmation;
 mod cookie_key;
 mod deletion;

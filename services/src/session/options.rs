@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use actix_memberlist::internal::{confirming_when_saved, evicting, expiring_early};
+use actix_memberlist::internal::{CheckMode, confirming_when_saved, evicting, expiring_early};
 #[cfg(feature = "testing")]
 use actix_memberlist::store::MemoryStore;
 use actix_memberlist::{MapOptions, ShareError};
@@ -49,7 +49,7 @@ pub struct SessionOptions {
     pub(super) timeout: Duration,
     pub(super) max_bytes: usize,
     pub(super) max_revocation_bytes: usize,
-    pub(super) has_readiness_check: bool,
+    pub(super) readiness_check: CheckMode,
     place: Place,
 }
 
@@ -64,7 +64,7 @@ impl SessionOptions {
             timeout: Duration::from_secs(10),
             max_bytes: 80 << 20,
             max_revocation_bytes: 80 << 20,
-            has_readiness_check: false,
+            readiness_check: CheckMode::Default,
             place: Place::Nowhere,
         }
     }
@@ -93,11 +93,11 @@ impl SessionOptions {
     /// Sets the memory budget for all sessions on each replica, in bytes. Default: 80 MiB. That is enough for about
     /// 70,000 small sessions that are in use. When the budget is full, each replica evicts in this order:
     ///
-    /// 1. Sessions whose cookie has never come back, such as those of crawlers, oldest first. A login that
-    ///    renews the session is exempt. A sixteenth of the budget stays reserved for these sessions, so that
-    ///    login forms keep working. With 200 crawler sessions a second, a form then lasts about 45 seconds. A
-    ///    store that is already evicting idle users extends that to two minutes, with up to a quarter of the
-    ///    budget.
+    /// 1. Sessions that were never renewed, as a login does, starting with those that have been unused for longest.
+    ///    Such a session is exempt if its cookie comes back while the exempt and the renewed sessions use less than a
+    ///    quarter of the budget. A sixteenth of the budget stays reserved for the rest, so that login forms keep working.
+    ///    With 200 crawler sessions a second, a form then lasts about 45 seconds. A store that is already evicting idle
+    ///    users extends that to two minutes, with up to a quarter of the budget.
     /// 2. Expired sessions, which are otherwise dropped after an hour.
     /// 3. The sessions that have been unused for longest. A read records the use of its session once an hour,
     ///    and every 30 seconds once half of the budget is used.
@@ -106,7 +106,7 @@ impl SessionOptions {
     /// larger budget for the sessions that it lacks. If it has no room for the sessions in use or for the
     /// revocations when it starts, it stays unready, which stops the rollout.
     ///
-    /// `memberlist doctor` warns at 80 % of the budget. An eviction that logs users out is logged.
+    /// `memberlist doctor` warns when the sessions of step 3 use 80 % of the budget. Early evictions are logged.
     pub fn max_bytes(self, max_bytes: usize) -> Self {
         Self { max_bytes, ..self }
     }
@@ -180,10 +180,15 @@ impl SessionOptions {
         Self { place: Place::Memory(MapOptions::new().persist_in_memory(store)), ..self }
     }
 
-    /// Keeps the replica [unready](actix_memberlist::Cluster::add_readiness_check) while the store opens, and then
-    /// until it is [synced](super::ClusterSessionStore::sync_state). No check remains if opening fails or is cancelled.
+    /// Makes the store's [readiness check](super::ClusterSessionStore::open_with) strict. The check then also applies if
+    /// the replica knows no ready peer, or has been ready before.
     pub fn with_readiness_check(self) -> Self {
-        Self { has_readiness_check: true, ..self }
+        Self { readiness_check: CheckMode::Strict, ..self }
+    }
+
+    /// Lets the replica become ready before the store is synced. Until then, requests for a session get status 503.
+    pub fn without_readiness_check(self) -> Self {
+        Self { readiness_check: CheckMode::Off, ..self }
     }
 
     /// Returns the description of the store's readiness check.

@@ -38,20 +38,12 @@ impl TaskId {
     }
 }
 
-/// How another task has deleted a session that a request has loaded.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Deletion {
-    /// This is a logout, unless a request continues it as a renewal.
-    Pending,
-    /// The task has also ended the session with `end_where` or `end_matching`, so a renewal is a new login.
-    AfterEnding,
-}
-
 /// A session that requests in flight have loaded.
 struct Loaded {
     id: Id,
     request_count: usize,
-    deletion: Option<Deletion>,
+    /// Whether another task has deleted the session. That is a logout, unless a request continues it as a renewal.
+    is_deleted: bool,
 }
 
 type Shard = CachePadded<Mutex<BTreeMap<Hash, Loaded>>>;
@@ -61,10 +53,8 @@ pub(super) struct OtherTasks {
     loaded: Box<[Shard; SHARDS]>,
     /// The sessions that each task has loaded outside a request.
     loaded_by_task: Recent<(TaskId, Hash), Id>,
-    /// The keys and the lineages that each task has ended with `end_where` or `end_matching`.
+    /// The keys that each task has ended with `end_where` or `end_matching`.
     ended: Recent<(TaskId, Hash)>,
-    /// The sessions for which each task is known to have called `cycle_id`.
-    cycled: Recent<(TaskId, Hash)>,
     /// The sessions that were saved outside a request, each with the task that has loaded it.
     pub(super) saved: Recent<(Option<TaskId>, Hash)>,
     /// When a session was last logged out outside a request.
@@ -77,7 +67,6 @@ impl OtherTasks {
             loaded: Box::default(),
             loaded_by_task: Recent::new(REQUEST_TIME),
             ended: Recent::new(REQUEST_TIME),
-            cycled: Recent::new(REQUEST_TIME),
             saved: Recent::new(REQUEST_TIME),
             last_logout: Mutex::default(),
         }
@@ -91,20 +80,16 @@ impl OtherTasks {
     /// Records that a request has loaded a session.
     pub(super) fn add_request(&self, Session { key, id }: Session) {
         let mut shard = self.lock_shard(key);
-        let loaded = shard.entry(key).or_insert(Loaded { id, request_count: 0, deletion: None });
+        let loaded = shard.entry(key).or_insert(Loaded { id, request_count: 0, is_deleted: false });
         loaded.request_count += 1;
     }
 
-    /// Records that such a request has finished. If it was the last request of its session, returns the deletion
-    /// that no request has taken.
-    pub(super) fn remove_request(&self, key: Hash) -> Option<Deletion> {
+    /// Records that such a request has finished. Returns whether it was the last request of a deleted session.
+    pub(super) fn remove_request(&self, key: Hash) -> bool {
         let mut shard = self.lock_shard(key);
-        let loaded = shard.get_mut(&key)?;
+        let Some(loaded) = shard.get_mut(&key) else { return false };
         loaded.request_count -= 1;
-        if loaded.request_count > 0 {
-            return None;
-        }
-        shard.remove(&key)?.deletion
+        loaded.request_count == 0 && shard.remove(&key).is_some_and(|loaded| loaded.is_deleted)
     }
 
     /// Records that this task has loaded a session outside a request.
@@ -126,58 +111,20 @@ impl OtherTasks {
         Some(Session { key, id })
     }
 
-    /// Leaves a deletion for the requests that have loaded the session. Returns false if there is no such request.
-    pub(super) fn record_deletion(&self, key: Hash, deletion: Deletion) -> bool {
+    /// Leaves a deletion for the requests that have loaded the session, or takes it over for a renewal. Returns false
+    /// if there is no such request.
+    pub(super) fn set_deleted(&self, key: Hash, is_deleted: bool) -> bool {
         let mut shard = self.lock_shard(key);
         let Some(loaded) = shard.get_mut(&key) else { return false };
-        loaded.deletion = Some(deletion);
+        loaded.is_deleted = is_deleted;
         true
     }
 
-    /// Removes and returns the deletion of a session, if that deletion satisfies `condition`.
-    pub(super) fn take_deletion_if(
-        &self,
-        key: Hash,
-        condition: impl FnOnce(Deletion) -> bool,
-    ) -> Option<Deletion> {
-        let mut shard = self.lock_shard(key);
-        let loaded = shard.get_mut(&key)?;
-        loaded.deletion.take_if(|deletion| condition(*deletion))
-    }
-
     /// Records that this task has ended a session with `end_where` or `end_matching`.
-    ///
-    /// A task that both ends a session and calls `cycle_id` logs its client in again. The two calls can come in
-    /// either order, so whichever of this method and [`record_cycle`](Self::record_cycle) runs second records a
-    /// [`Deletion::AfterEnding`].
-    pub(super) fn record_ending(&self, key: Hash, id: Option<Id>) {
-        let Some(task) = TaskId::current() else { return };
-        self.ended.insert((task, key));
-        if let Some(id) = id {
-            self.ended.insert((task, id.lineage));
+    pub(super) fn record_ending(&self, key: Hash) {
+        if let Some(task) = TaskId::current() {
+            self.ended.insert((task, key));
         }
-
-        if self.cycled.contains((task, key)) {
-            self.record_deletion(key, Deletion::AfterEnding);
-        }
-    }
-
-    /// Records that this task has called `cycle_id`, or may have called it. If the task has already ended the
-    /// session, this also records a [`Deletion::AfterEnding`].
-    pub(super) fn record_cycle(&self, key: Hash) {
-        let Some(task) = TaskId::current() else { return };
-        self.cycled.insert((task, key));
-
-        let was_ended = self.loaded_session(key).is_some_and(|session| self.was_ended_by(task, session));
-        if was_ended {
-            self.record_deletion(key, Deletion::AfterEnding);
-        }
-    }
-
-    /// Returns whether `task` has ended a session with `end_where` or `end_matching`. The lineage counts too,
-    /// because the task may have found the session under a newer key, which a concurrent renewal has issued.
-    pub(super) fn was_ended_by(&self, task: TaskId, session: Session) -> bool {
-        self.ended.contains((task, session.key)) || self.ended.contains((task, session.id.lineage))
     }
 
     pub(super) fn was_ended_by_this_task(&self, key: Hash) -> bool {

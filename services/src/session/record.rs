@@ -53,9 +53,9 @@ pub(super) struct Record<S = State, I = Id, T = String> {
     /// The encoded [`Stamp`](super::stamp::Stamp) of the state. The records of version 0.1.4 lack it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) stamp: Option<T>,
-    /// Whether the session's cookie has never come back, as with a crawler.
+    /// Whether the session is among the first to be [evicted](super::eviction).
     #[serde(default, rename = "unused", skip_serializing_if = "is_default")]
-    pub(super) is_unused: bool,
+    pub(super) is_unprotected: bool,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -70,7 +70,7 @@ pub(super) struct Summary {
     pub(super) keep_until: u64,
     pub(super) id: Option<Id>,
     #[serde(default, rename = "unused")]
-    pub(super) is_unused: bool,
+    pub(super) is_unprotected: bool,
 }
 
 impl Summary {
@@ -96,10 +96,10 @@ impl<S, I: Copy, T> Record<S, I, T> {
         let last_expiry = self.last_expiry().max(other.last_expiry());
         let keep_until = if last_expiry > expires { last_expiry } else { 0 };
         let id = self.id.or(other.id);
-        let is_unused = self.is_unused && other.is_unused;
+        let is_unprotected = self.is_unprotected && other.is_unprotected;
 
         let state_source = if other.has_newer_state_than(&self) { other } else { self };
-        Self { written, expires, keep_until, id, is_unused, ..state_source }
+        Self { written, expires, keep_until, id, is_unprotected, ..state_source }
     }
 
     /// Returns the time until which the record must be kept.
@@ -117,14 +117,13 @@ impl Record {
             expires,
             keep_until: 0,
             id: Some(id),
-            is_unused: false,
+            is_unprotected: false,
             stamp: None,
         }
     }
 
-    /// Returns the record of a session that is in use.
-    pub(super) fn into_used(self, id: Id) -> Self {
-        Self { id: Some(id), is_unused: false, ..self }
+    pub(super) fn with_id(self, id: Id) -> Self {
+        Self { id: Some(id), ..self }
     }
 
     /// Sets the expiry, with a timestamp that is later than this record's even if the local clock is behind.

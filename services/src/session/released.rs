@@ -7,7 +7,7 @@ use serde_json::json;
 use super::allow_lists::{Part, token};
 use super::id::{Hash, hash};
 use super::record::{Record, Slot};
-use super::revocations::Revocation;
+use super::revocations::Element;
 use super::rules::{ANY_FIELD, ANY_VALUE, Rule, hash_of};
 use super::stamp::{AFTER_0_1_5, Stamp};
 
@@ -19,7 +19,7 @@ const RECORD: &str = r#"{"state":{"user":"ann"},"changed":1,"written":2,"expires
 fn session_entries_are_compatible_with_each_release() {
     let mut catalog = Catalog::default();
     catalog.entry("session").stored().value::<(Hash, Slot)>("key").json::<Record>("value", &[RECORD]);
-    catalog.entry("revocation").stored().value::<Revocation>("key");
+    catalog.entry("revocation").stored().value::<Element>("key");
     catalog
         .entry("allow list")
         .stored()

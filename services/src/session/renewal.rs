@@ -5,18 +5,17 @@
 
 use std::time::Duration;
 
-use tokio::time::Instant;
-
 use super::error::SessionError;
 use super::id::Session;
 use super::record::Record;
+use super::revocations::Revocation;
 use super::sessions::Sessions;
 use super::stamp::RuleVersion;
 use super::state::State;
 
 /// If a renewal takes longer than this, the time of the old key's revocation no longer shows when the client
-/// gets the new key.
-const SLOW_RENEWAL: Duration = Duration::from_secs(1);
+/// gets the new key. In microseconds.
+const SLOW_RENEWAL: i128 = 1_000_000;
 
 pub(super) struct Renewal {
     pub(super) old: Session,
@@ -26,13 +25,11 @@ pub(super) struct Renewal {
     pub(super) is_new_lineage: bool,
     /// The rules that the same request has added with `end_where` or `end_all`. They do not end the new key.
     pub(super) exemptions: Vec<RuleVersion>,
-    /// When the old key was revoked, if that is known.
-    pub(super) revoked_at: Option<Instant>,
 }
 
 impl Renewal {
     pub(super) fn of(old: Session, base: Option<Record>) -> Self {
-        Self { old, base, is_new_lineage: false, exemptions: Vec::new(), revoked_at: None }
+        Self { old, base, is_new_lineage: false, exemptions: Vec::new() }
     }
 
     /// Returns the renewal for a caller that has ended the `old` session, and now logs its client in again.
@@ -70,21 +67,11 @@ impl Renewal {
 
     /// Tells the replicas that the client is getting a new key, unless the old key's revocation shows that.
     async fn announce(&self, sessions: &Sessions) -> Result<(), SessionError> {
-        let is_slow = self.time_since_revocation(sessions).is_some_and(|elapsed| elapsed > SLOW_RENEWAL);
+        let age = sessions.revocations.age(Revocation::Renewal(self.old.id));
+        let is_slow = age.is_some_and(|age| age.abs() > SLOW_RENEWAL);
         if self.is_new_lineage || is_slow {
             sessions.announce_new_key(&self.old).await?;
         }
         Ok(())
-    }
-
-    fn time_since_revocation(&self, sessions: &Sessions) -> Option<Duration> {
-        if let Some(revoked_at) = self.revoked_at {
-            return Some(revoked_at.elapsed());
-        }
-
-        // If another task has revoked the key, only the revocation shows when.
-        let revocation = sessions.revocations.of_session(self.old.id.session)?;
-        let age = sessions.now().abs_diff(revocation.time());
-        Some(Duration::from_micros(age))
     }
 }

@@ -20,7 +20,6 @@ use super::error::SessionError;
 use super::id::{Hash, Session};
 use super::key::KeyPrefix;
 use super::lookup::Status;
-use super::other_tasks::Deletion;
 use super::record::Record;
 use super::renewal::Renewal;
 use super::rules::KnownRules;
@@ -65,13 +64,6 @@ pub(super) enum SavedKey {
     Invalid,
 }
 
-/// A key that the request has deleted, for a renewal or a logout.
-#[derive(Clone, Copy)]
-pub(super) struct DeletedKey {
-    key: Hash,
-    time: Instant,
-}
-
 /// The data that the adapters need to write the session's cookie.
 #[derive(Default)]
 pub(super) struct Cookie {
@@ -114,7 +106,8 @@ pub(super) struct Request {
     pub(super) known_rules: KnownRules,
 
     pub(super) intent: Intent,
-    pub(super) deleted: Option<DeletedKey>,
+    /// The key that the request has deleted, for a renewal or a logout.
+    deleted: Option<Hash>,
     /// Whether the deletion is known to come from `cycle_id`, the renewal of `tower-sessions`.
     pub(super) is_cycled: bool,
     /// Whether the request has ended its own session with `end_where` or `end_matching`.
@@ -260,8 +253,7 @@ impl Request {
 
     /// Records that the request has deleted `key`. Returns whether it had already deleted a key.
     pub(super) fn record_deletion(&mut self, key: Hash) -> bool {
-        let earlier = self.deleted.replace(DeletedKey { key, time: Instant::now() });
-        earlier.is_some()
+        self.deleted.replace(key).is_some()
     }
 
     /// Records whether a state was stored under the new key that the framework has received.
@@ -321,7 +313,7 @@ impl Request {
     /// key. A renewal has already changed the record's key, whereas a logout leaves the deleted key.
     pub(super) fn infer_intent(&mut self, record_key: Hash) {
         let deleted_key = match (self.deleted, self.session()) {
-            (Some(deleted), _) => deleted.key,
+            (Some(key), _) => key,
             // The request sees no deletion that another task has made for it.
             (None, Some(session)) if self.sessions.has_ended(&session) => session.key,
             (None, _) => return,
@@ -341,9 +333,8 @@ impl Request {
             }
             (_, Intent::Keep) if self.has_replaced_key() => Plan::Discard,
 
-            // The new session is not among the first to be evicted if it replaces a missing session, or is a login.
-            (Some(Status::Missing(_)), _) | (_, Intent::Renew) => Plan::Create(Origin::KnownClient),
-            _ => Plan::Create(Origin::FirstVisit),
+            (_, Intent::Renew) => Plan::Create(Origin::Renewal),
+            _ => Plan::Create(Origin::Visit),
         }
     }
 
@@ -351,13 +342,9 @@ impl Request {
     /// the deletion does not become a logout.
     fn renewal(&self, old: Session) -> Renewal {
         // If the request has not deleted the old key, then another task may have done so for the request.
-        if self.deleted.is_none() {
-            // With the complete layer, `cycle_id` leaves no pending deletion, so such a deletion is a logout.
-            let is_for_renewal = |deletion| deletion == Deletion::AfterEnding || !self.has_complete_layer;
-            let deletion = self.sessions.other_tasks.take_deletion_if(old.key, is_for_renewal);
-            if deletion == Some(Deletion::AfterEnding) {
-                return Renewal::as_new_login(old);
-            }
+        // With the complete layer, `cycle_id` leaves no pending deletion, so such a deletion is a logout.
+        if self.deleted.is_none() && !self.has_complete_layer {
+            self.sessions.other_tasks.set_deleted(old.key, false);
         }
 
         Renewal {
@@ -365,7 +352,6 @@ impl Request {
             base: self.base(),
             is_new_lineage: self.has_ended_own_session,
             exemptions: self.known_rules.added.clone(),
-            revoked_at: self.deleted.map(|deleted| deleted.time),
         }
     }
 
@@ -381,8 +367,10 @@ impl Request {
         let deleted_by_other_task = self.stop_following();
         let result = match (self.status, deleted_by_other_task) {
             (Some(Status::Valid(session)), _) if self.is_logout() => self.sessions.complete_logout(&session),
-            // This replica has no entries of a missing session to remove.
-            (Some(Status::Missing(session)), _) if self.intent == Intent::LogOut => {
+            // The session may be valid on other replicas.
+            (Some(Status::Missing(session) | Status::Expired(session)), _)
+                if self.intent == Intent::LogOut =>
+            {
                 self.sessions.revoke_lineage(&session)
             }
             // Another task has deleted the session, and no request has renewed it.
@@ -401,8 +389,7 @@ impl Request {
     /// renew it.
     fn stop_following(&mut self) -> Option<Session> {
         let session = self.followed.take()?;
-        let deletion = self.sessions.other_tasks.remove_request(session.key);
-        (deletion == Some(Deletion::Pending)).then_some(session)
+        self.sessions.other_tasks.remove_request(session.key).then_some(session)
     }
 
     /// Returns whether the request has logged its session out. Without a known intent, any deletion is a logout unless
@@ -462,7 +449,7 @@ impl Request {
             Some(Status::Replaced) => true,
             // A password change ends the session some time before it issues the new key.
             Some(Status::Invalid(id)) => {
-                self.deleted.is_none() && self.sessions.revocations.was_just_renewed(&id)
+                self.deleted.is_none() && self.sessions.revocations.was_just_replaced(&id)
             }
             _ => false,
         }

@@ -1,11 +1,9 @@
-//! The revocations: the records of ended sessions, in a shared set. All times are microseconds since 1970.
-//!
-//! A revoked key whose lineage is not revoked has been renewed.
+//! The revocations: the records of ended keys, in a shared set. All times are microseconds since 1970.
 
 use std::time::Duration;
 
-use actix_memberlist::internal::{LocalCopy, Write, tolerating_lag};
-use actix_memberlist::{MapEvent, SharedSet};
+use actix_memberlist::internal::{LocalCopy, tolerating_lag};
+use actix_memberlist::{MapEvent, ShareError, SharedSet};
 use serde::{Deserialize, Serialize};
 
 use super::allow_lists::AllowLists;
@@ -16,119 +14,134 @@ use super::recent::Recent;
 /// For how long after a renewal a request with the old key counts as one that was sent before the renewal.
 const IN_FLIGHT_TIME: Duration = Duration::from_secs(10);
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Copy)]
 pub(super) enum Revocation {
-    /// Ends one session, but not its renewals. The hash is that of the session's ID, or of its key.
+    /// A logout, which ends the keys that have this [lineage](Id::lineage).
+    Logout(Hash),
+    /// A renewal, which ends the old key of this session.
+    Renewal(Id),
+    /// Ends the key with this hash, for a replica that cannot tell the key's lineage.
+    Key(Hash),
+    /// Ends nothing, but announces that the client of this session is getting a new key.
+    NewKey(Id),
+}
+
+/// An element of the set, in the format of version 0.1.7. That format has only two variants, and `tower-sessions` has
+/// one hash for a key and its session. A replica therefore takes a [`Revocation::Key`] of that framework for a renewal.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename = "Revocation")]
+pub(super) enum Element {
     Session(Hash),
-    /// Ends a session and all its renewals.
     Lineage(Hash),
 }
 
 impl Revocation {
-    /// Returns a revocation that ends nothing, and announces that the client of `id` is getting a new key.
-    pub(super) fn notice_of_new_key(id: &Id) -> Self {
-        Self::Session(notice_hash(id))
+    pub(super) fn element(self) -> Element {
+        match self {
+            Self::Logout(lineage) => Element::Lineage(lineage),
+            Self::Renewal(id) => Element::Session(id.session),
+            Self::Key(key) => Element::Session(key),
+            // No session has this hash.
+            Self::NewKey(id) => Element::Session(hash(id.session)),
+        }
     }
 
-    /// Encodes the revocation as the set does. Each read of a session needs up to three such keys, for which
-    /// serde is too slow.
-    pub(super) fn encode(&self) -> [u8; 17] {
-        let (variant, hash) = match self {
-            Self::Session(hash) => (0, hash),
-            Self::Lineage(hash) => (1, hash),
+    /// Encodes the element as the set does. Each read of a session needs up to three, for which serde is too slow.
+    pub(super) fn encode(self) -> [u8; 17] {
+        let (variant, hash) = match self.element() {
+            Element::Session(hash) => (0, hash),
+            Element::Lineage(hash) => (1, hash),
         };
 
-        let mut encoded = [0; 17];
-        encoded[0] = variant;
-        encoded[1..].copy_from_slice(hash);
+        let mut encoded = [variant; 17];
+        encoded[1..].copy_from_slice(&hash);
         encoded
     }
 }
 
-/// Returns the hash in a [notice of a new key](Revocation::notice_of_new_key), which no session has.
-fn notice_hash(id: &Id) -> Hash {
-    hash(id.session)
-}
-
 pub(super) struct Revocations {
-    pub(super) set: SharedSet<Revocation>,
+    pub(super) set: SharedSet<Element>,
     /// This replica's copy of `set`, with encoded keys.
     pub(super) local_copy: LocalCopy,
     pub(super) allow_lists: AllowLists,
-    /// The revocations of single sessions that have just reached this replica.
-    arrivals: Recent<Hash>,
+    /// The elements that have reached this replica within the last [`IN_FLIGHT_TIME`].
+    arrivals: Recent<Element>,
 }
 
 impl Revocations {
-    pub(super) fn new(set: SharedSet<Revocation>, allow_lists: AllowLists) -> Self {
+    pub(super) fn new(set: SharedSet<Element>, allow_lists: AllowLists) -> Self {
         Self { local_copy: LocalCopy::of_set(&set), set, allow_lists, arrivals: Recent::new(IN_FLIGHT_TIME) }
+    }
+
+    pub(super) fn insert(&self, revocation: Revocation) -> Result<(), ShareError> {
+        self.set.insert(revocation.element())
     }
 
     /// Returns whether a revocation or an allow list has ended the session with this key. The records of version
     /// 0.1.3 have no `id`.
     pub(super) fn have_ended(&self, key: Hash, id: Option<&Id>) -> bool {
-        let by_key = Revocation::Session(key).encode();
+        let by_key = Revocation::Key(key).encode();
         let Some(id) = id else { return self.local_copy.contains_any(&[by_key]) };
 
-        let by_lineage = Revocation::Lineage(id.lineage).encode();
-        let by_id = Revocation::Session(id.session).encode();
-        // With `tower-sessions`, `by_id` equals `by_key`, which saves a lookup.
+        let by_logout = Revocation::Logout(id.lineage).encode();
+        let by_renewal = Revocation::Renewal(*id).encode();
+        // With `tower-sessions`, `by_renewal` equals `by_key`, which saves a lookup.
         let candidates: &[_] =
-            if id.session == key { &[by_key, by_lineage] } else { &[by_key, by_lineage, by_id] };
+            if id.session == key { &[by_key, by_logout] } else { &[by_key, by_logout, by_renewal] };
         self.local_copy.contains_any(candidates) || self.allow_lists.excludes(key, id.created)
     }
 
-    fn is_lineage_revoked(&self, id: &Id) -> bool {
-        self.set.contains(&Revocation::Lineage(id.lineage))
+    /// Returns whether a key has a revocation of its own, or the tombstone with which a logout has replaced that.
+    pub(super) fn has_key(&self, key: Hash) -> bool {
+        self.local_copy.get(&Revocation::Key(key).encode()).is_some()
     }
 
-    /// Returns the revocation of a single session, or the tombstone that remains if a logout has replaced it.
-    pub(super) fn of_session(&self, session: Hash) -> Option<Write> {
-        self.local_copy.get(&Revocation::Session(session).encode())
-    }
-
-    /// Returns whether a renewal has revoked this key within the last hour. Its request may still be about to
-    /// issue the new key.
+    /// Returns whether a renewal has ended this key, and its request may still be about to issue the new key.
     pub(super) fn may_be_renewing(&self, id: &Id) -> bool {
-        self.recent_revocation_time(id.session).is_some() && !self.is_lineage_revoked(id)
+        // A logout cancels a renewal, because it ends the new key too.
+        self.is_recent(Revocation::Renewal(*id))
+            && !self.set.contains(&Revocation::Logout(id.lineage).element())
     }
 
-    /// Returns whether a session was renewed within the last [`IN_FLIGHT_TIME`], so that its client may already
-    /// have the new key. Either the revocation of the old key or a notice of the new key shows that.
-    pub(super) fn was_just_renewed(&self, id: &Id) -> bool {
-        let was_just_replaced = self.was_just_revoked(id.session) && !self.is_lineage_revoked(id);
-        was_just_replaced || self.was_just_revoked(notice_hash(id))
+    /// Returns whether the client of a session may have got a new key within the last hour.
+    pub(super) fn was_replaced(&self, id: &Id) -> bool {
+        self.replacements(id).next().is_some()
     }
 
-    /// Like [`was_just_renewed`](Self::was_just_renewed), but for the last hour.
-    pub(super) fn was_renewed(&self, id: &Id) -> bool {
-        self.may_be_renewing(id) || self.recent_revocation_time(notice_hash(id)).is_some()
+    /// Like [`was_replaced`](Self::was_replaced), but for the last [`IN_FLIGHT_TIME`]. A timestamp may come from
+    /// another replica's clock, so a revocation also counts if it has just arrived.
+    pub(super) fn was_just_replaced(&self, id: &Id) -> bool {
+        let in_flight = 0..i128::from(microseconds(IN_FLIGHT_TIME));
+        self.replacements(id).any(|revocation| {
+            self.age(revocation).is_some_and(|age| in_flight.contains(&age))
+                || self.arrivals.contains(revocation.element())
+        })
     }
 
-    /// Returns whether a session's revocation was written, or has arrived, within the last [`IN_FLIGHT_TIME`].
-    fn was_just_revoked(&self, session: Hash) -> bool {
-        let Some(time) = self.recent_revocation_time(session) else { return false };
-
-        // The timestamp covers a revocation whose arrival is not recorded, as on a replica that has just started.
-        let age = self.local_copy.now().checked_sub(time);
-        let was_just_written = age.is_some_and(|age| age < microseconds(IN_FLIGHT_TIME));
-        was_just_written || self.arrivals.contains(session)
+    /// Returns the recent revocations that show that the client of a session gets a new key.
+    fn replacements(&self, id: &Id) -> impl Iterator<Item = Revocation> + use<> {
+        let renewal = self.may_be_renewing(id).then_some(Revocation::Renewal(*id));
+        let notice = Some(Revocation::NewKey(*id)).filter(|notice| self.is_recent(*notice));
+        renewal.into_iter().chain(notice)
     }
 
-    /// Returns the timestamp of a session's revocation, unless it is older than [`MAX_CLOCK_SKEW`], which is an hour.
-    /// A younger revocation may just have been written by a replica whose clock is behind.
-    fn recent_revocation_time(&self, session: Hash) -> Option<u64> {
-        let revocation = self.of_session(session).filter(|write| write.value().is_some())?;
-        let age = self.local_copy.now().saturating_sub(revocation.time());
-        (age < MAX_CLOCK_SKEW).then_some(revocation.time())
+    /// Returns whether a revocation may just have been made, by a replica whose clock is behind.
+    fn is_recent(&self, revocation: Revocation) -> bool {
+        self.age(revocation).is_some_and(|age| age < i128::from(MAX_CLOCK_SKEW))
     }
 
-    /// Records when each revocation arrives, because its timestamp comes from another clock. Runs until the node stops.
+    /// Returns the age of a revocation on this replica's wall clock. It is negative if the writer's clock is ahead.
+    pub(super) fn age(&self, revocation: Revocation) -> Option<i128> {
+        let write = self.local_copy.get(&revocation.encode()).filter(|write| write.value().is_some())?;
+        Some(i128::from(self.local_copy.now()) - i128::from(write.time()))
+    }
+
+    /// Runs until the node stops.
     pub(super) async fn record_arrivals(&self) {
         let mut events = tolerating_lag(self.set.events());
         while let Some(event) = events.recv().await {
-            if let MapEvent::Written(Revocation::Session(session)) = event {
-                self.arrivals.insert(session);
+            if let MapEvent::Written(element @ Element::Session(_)) = event {
+                self.arrivals.insert(element);
             }
         }
     }

@@ -73,15 +73,6 @@ impl KnownRules {
     }
 }
 
-/// The login in progress that a new rule spares.
-pub(super) enum Spared<'r> {
-    None,
-    /// The login of the request that adds the rule.
-    OwnLogin(&'r mut KnownRules),
-    /// The first matching login on this replica, because the caller may work for a request in another task.
-    FirstLogin,
-}
-
 /// Finds the rules for a session without reading all of them.
 struct Index {
     /// The rules by their field, and then by their value and ID.
@@ -98,16 +89,12 @@ struct IndexedRule {
     version: RuleVersion,
     /// The position in the order in which the rules have reached this replica, from 1.
     arrival: u64,
-    /// Set while the rule can spare a [first login](Spared::FirstLogin). That login's request must have begun
-    /// after this number of rules had arrived.
-    spares_login_after: Option<u64>,
 }
 
 /// A rule whose value a session has.
 struct Match {
     /// The JSON pointer of the matching field, or an empty string if the rule matches every session.
     pointer: String,
-    value_hash: Hash,
     rule: IndexedRule,
     /// The stamps of version 0.1.5 record no exemption from a rule for every session, or for a field in raw JSON text.
     is_hidden_from_0_1_5: bool,
@@ -126,13 +113,13 @@ impl Rules {
         KnownRules { arrival_count: self.index().arrival_count, added: Vec::new() }
     }
 
-    /// Adds a rule, which replaces this replica's earlier rule for the same field and value, and arranges that the
-    /// `spared` login is exempt from it.
+    /// Adds a rule, which replaces this replica's earlier rule for the same field and value. The login of the
+    /// request that has the rules `spared` is exempt from it.
     pub(super) fn add(
         &self,
         field: &str,
         value_hash: Hash,
-        spared: Spared<'_>,
+        spared: Option<&mut KnownRules>,
     ) -> Result<RuleVersion, ShareError> {
         // The ID depends only on the field, the value and this replica, so a repeated call has the same key.
         let condition_hash = SipHasher24::new_with_key(&value_hash).hash(field.as_bytes());
@@ -147,10 +134,15 @@ impl Rules {
         let earliest_time = self.map.get(&rule).map_or(0, |time| time.saturating_add(1));
         let time = self.local_copy.now().max(earliest_time);
         self.map.insert(rule.clone(), time)?;
-        index.insert(rule.clone(), time);
+        index.insert(rule, time);
 
         let version = RuleVersion { id, time };
-        index.spare(spared, &rule, version, replaced);
+        // The exemption also covers the replaced version, so it requires that this would not end the login either.
+        if let Some(known) = spared
+            && replaced.is_none_or(|replaced| known.contains(replaced))
+        {
+            known.added.push(version);
+        }
         Ok(version)
     }
 
@@ -171,15 +163,8 @@ impl Rules {
     }
 
     /// Returns the stamp for a state that the application has derived at `time`, from the record `base` or from
-    /// nothing. If the state is a login, the stamp includes its exemptions. A rule that spares this login is added to
-    /// `known`, and spares no other.
-    pub(super) fn stamp(
-        &self,
-        base: Option<&Record>,
-        state: &State,
-        time: u64,
-        known: &mut KnownRules,
-    ) -> Stamp {
+    /// nothing. If the state is a login, the stamp includes its exemptions.
+    pub(super) fn stamp(&self, base: Option<&Record>, state: &State, time: u64, known: &KnownRules) -> Stamp {
         // A rule that matches `state` but not `base` indicates a login. `base` is matched second, so that a rule
         // which arrives between the two calls cannot make an unchanged value look like a login.
         let matches = self.matches(state);
@@ -194,43 +179,19 @@ impl Rules {
             let version = matched.rule.version;
             let was_matching = base_matches.iter().any(|old| old.rule.version.id == version.id);
             if !was_matching && !stamp.is_exempt(&matched.pointer, version) {
-                self.exempt_login(&mut stamp, &matched, known);
+                self.exempt_login(&mut stamp, matched.rule, known);
             }
         }
         stamp
     }
 
-    /// Exempts a login from a rule that its request knows, or that spares it. Otherwise, the rule ends the login.
-    fn exempt_login(&self, stamp: &mut Stamp, matched: &Match, known: &mut KnownRules) {
-        let rule = matched.rule;
+    /// Exempts a login from a rule that its request knows. Otherwise, the rule ends the login.
+    fn exempt_login(&self, stamp: &mut Stamp, rule: IndexedRule, known: &KnownRules) {
         if known.contains(rule) {
-            stamp.exempt(rule.version);
-            return;
-        }
-
-        let is_spared = self.claim_first_login(matched, known);
-        if is_spared {
-            known.added.push(rule.version);
             stamp.exempt(rule.version);
         } else if let Some(suppressed) = self.warnings.allow("login", now()) {
             tracing::warn!(logins = suppressed + 1, "end_where or end_all has ended a login in progress");
         }
-    }
-
-    /// Returns whether a login may be that of the request for which another task has added the matched rule. If
-    /// so, the rule spares no further login.
-    fn claim_first_login(&self, matched: &Match, known: &KnownRules) -> bool {
-        let mut index = ignore_poison(self.index.write());
-        let key = (matched.value_hash, matched.rule.version.id);
-        let Some(rule) = index.fields.values_mut().find_map(|rules| rules.get_mut(&key)) else {
-            return false;
-        };
-
-        let is_spared = rule.spares_login_after.is_some_and(|required| known.arrival_count >= required);
-        if is_spared {
-            rule.spares_login_after = None;
-        }
-        is_spared
     }
 
     /// Returns the rules whose value `state` has, including those from which the session is exempt.
@@ -256,7 +217,7 @@ impl Rules {
                     let is_plain_name = value_hash != ANY_VALUE && state.contains_key(field);
                     let pointer = if is_plain_name { pointer_to("", field) } else { field.clone() };
                     let is_hidden_from_0_1_5 = Some(value_hash) != stored_hash;
-                    matches.push(Match { pointer, value_hash, rule, is_hidden_from_0_1_5 });
+                    matches.push(Match { pointer, rule, is_hidden_from_0_1_5 });
                 }
             }
         }
@@ -316,41 +277,8 @@ impl Index {
         self.revision = self.revision.max(revision);
     }
 
-    /// Arranges that the `spared` login is exempt from a `rule` that has just been added. That exemption also covers
-    /// the `replaced` version of the rule, so it is granted only if that version would not end the login either.
-    fn spare(
-        &mut self,
-        spared: Spared<'_>,
-        rule: &Rule,
-        version: RuleVersion,
-        replaced: Option<IndexedRule>,
-    ) {
-        match spared {
-            Spared::None => {}
-            Spared::OwnLogin(known) => {
-                if replaced.is_none_or(|replaced| known.contains(replaced)) {
-                    known.added.push(version);
-                }
-            }
-            Spared::FirstLogin => {
-                // The login must have begun after the replaced rule arrived, unless that rule would still spare it.
-                let required_arrivals = match replaced {
-                    Some(replaced) => replaced.spares_login_after.unwrap_or(replaced.arrival),
-                    None => 0,
-                };
-                if let Some(indexed) = self.get_mut(rule) {
-                    indexed.spares_login_after = Some(required_arrivals);
-                }
-            }
-        }
-    }
-
     fn get(&self, rule: &Rule) -> Option<IndexedRule> {
         self.fields.get(&rule.field)?.get(&(rule.value, rule.id)).copied()
-    }
-
-    fn get_mut(&mut self, rule: &Rule) -> Option<&mut IndexedRule> {
-        self.fields.get_mut(&rule.field)?.get_mut(&(rule.value, rule.id))
     }
 
     /// Adds a rule. A new time for a known rule counts as a new arrival.
@@ -362,7 +290,7 @@ impl Index {
 
         self.arrival_count += 1;
         let version = RuleVersion { id: rule.id, time };
-        let indexed = IndexedRule { version, arrival: self.arrival_count, spares_login_after: None };
+        let indexed = IndexedRule { version, arrival: self.arrival_count };
         let rules = self.fields.entry(rule.field).or_default();
         rules.insert((rule.value, rule.id), indexed);
     }

@@ -17,20 +17,13 @@ use super::id::{Hash, Id, Session};
 use super::record::{Record, Slot};
 use super::request::Request;
 use super::revocations::Revocation;
-use super::rules::{ANY_FIELD, ANY_VALUE, Spared, hash_of};
+use super::rules::{ANY_FIELD, ANY_VALUE, hash_of};
 use super::sessions::Sessions;
 use super::stamp::RuleVersion;
 use super::state::{State, field_of, other_integer_form, unpack};
 
 /// The maximum number of attempts of a search, which starts over if it has missed changes.
 const MAX_ATTEMPTS: usize = 3;
-
-/// Whether a call that is made outside a request's task may work for a request that then logs its user in.
-#[derive(Clone, Copy, PartialEq)]
-pub(super) enum OtherTask {
-    MayLogIn,
-    Unrelated,
-}
 
 impl Sessions {
     /// Calls `visit` with the key and one entry of each session. The entry is not a tombstone.
@@ -76,23 +69,18 @@ impl Sessions {
     }
 
     /// Ends the sessions that have `value` under `field`, including those that this replica cannot see.
-    pub(super) async fn end_where(
-        &self,
-        field: &str,
-        value: &Value,
-        task: OtherTask,
-    ) -> Result<usize, SessionError> {
+    pub(super) async fn end_where(&self, field: &str, value: &Value) -> Result<usize, SessionError> {
         // An integer also matches its text. Each form gets a rule of its own, because a rule holds one hash.
         let other_form = other_integer_form(value);
         let forms: Vec<&Value> = [value].into_iter().chain(&other_form).collect();
         let hashes: Vec<Hash> = forms.iter().copied().map(hash_of).collect();
 
         let matches = |state: &State| field_of(state, field).is_some_and(|stored| forms.contains(&stored));
-        self.end_by_rules(field, &hashes, task, matches).await
+        self.end_by_rules(field, &hashes, matches).await
     }
 
     pub(super) async fn end_all(&self) -> Result<usize, SessionError> {
-        self.end_by_rules(ANY_FIELD, &[ANY_VALUE], OtherTask::Unrelated, |_| true).await
+        self.end_by_rules(ANY_FIELD, &[ANY_VALUE], |_| true).await
     }
 
     /// Adds a rule for each value, and ends the matching sessions that this replica has.
@@ -100,13 +88,12 @@ impl Sessions {
         &self,
         field: &str,
         value_hashes: &[Hash],
-        task: OtherTask,
         matches: impl FnMut(&State) -> bool,
     ) -> Result<usize, SessionError> {
         let mut new_rules = Vec::new();
         let mut rule_error = None;
         for value_hash in value_hashes {
-            match self.add_rule(field, *value_hash, task) {
+            match self.add_rule(field, *value_hash) {
                 Ok(rule) => new_rules.push(rule),
                 Err(error) => rule_error = Some(error),
             }
@@ -125,24 +112,16 @@ impl Sessions {
         }
     }
 
-    /// Adds one rule. It spares the login of the current request. Outside a request, `task` decides what it spares.
-    fn add_rule(&self, field: &str, value_hash: Hash, task: OtherTask) -> Result<RuleVersion, ShareError> {
+    /// Adds one rule. It spares only the login of the current request, because another task's login may be a thief's.
+    fn add_rule(&self, field: &str, value_hash: Hash) -> Result<RuleVersion, ShareError> {
         let added_in_request = Request::with(self, |request| {
             // A request whose session another rule has ended must not exempt itself.
             let own_rules = &request.known_rules.added;
             let has_ended = request.base().is_some_and(|base| self.rules.have_ended_except(&base, own_rules));
-            let spared = if has_ended { Spared::None } else { Spared::OwnLogin(&mut request.known_rules) };
+            let spared = if has_ended { None } else { Some(&mut request.known_rules) };
             self.rules.add(field, value_hash, spared)
         });
-        if let Some(result) = added_in_request {
-            return result;
-        }
-
-        let spared = match task {
-            OtherTask::MayLogIn => Spared::FirstLogin,
-            OtherTask::Unrelated => Spared::None,
-        };
-        self.rules.add(field, value_hash, spared)
+        added_in_request.unwrap_or_else(|| self.rules.add(field, value_hash, None))
     }
 
     /// Ends the sessions whose state matches. Returns how many of them were valid before the same call added
@@ -191,7 +170,7 @@ impl Sessions {
         }
         revocations_confirmed?;
 
-        // Unprotected sessions are those whose cookie has never come back. Their eviction does not fail the call.
+        // Unprotected sessions have had no login, so their eviction does not fail the call.
         let protected_only = true;
         if !is_complete || self.local_copy.may_lack_entries(protected_only) {
             return Err(SessionError::Incomplete);
@@ -231,7 +210,7 @@ impl Sessions {
 
         let revoked = match id {
             Some(id) => self.revoke_lineage(&Session { key, id }),
-            None => self.revoke(Revocation::Session(key)),
+            None => self.revoke(Revocation::Key(key)),
         };
         // The tombstones end the session even if the revocation has failed.
         self.write_tombstones(key);
@@ -249,7 +228,7 @@ impl Sessions {
         });
 
         if recorded_in_request.is_none() {
-            self.other_tasks.record_ending(key, id);
+            self.other_tasks.record_ending(key);
         }
     }
 }

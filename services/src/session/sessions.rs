@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use actix_memberlist::internal::{LocalCopy, Write};
 use actix_memberlist::shared_values::{MissingReason, SyncState};
-use actix_memberlist::{Cluster, Json, ShareError};
+use actix_memberlist::{Cluster, Json, ShareError, WeakCluster};
 
 use super::allow_lists::AllowLists;
 use super::catch_up::CatchUp;
+use super::clock::Clock;
 use super::confirmation::confirm;
 use super::cookie_key::CookieKey;
 use super::error::{ErrorLog, SessionError};
@@ -36,16 +37,21 @@ const MARK_INTERVAL: u64 = 3600 * 1_000_000;
 /// Replaces [`MARK_INTERVAL`] once half of the budget is used, because a bot can fill the rest within minutes.
 const CROWDED_MARK_INTERVAL: u64 = 30 * 1_000_000;
 
-/// While the map evicts sessions that were used, a session is marked this often before it would be evicted.
+/// While the map evicts sessions of its class, a session is marked this often before it would be evicted.
 const MARKS_BEFORE_EVICTION: u64 = 4;
 
-/// The reason for a new key, which decides the eviction order of its session.
+/// A session that was never renewed becomes protected only while the protected sessions use less than this fraction of
+/// the budget. Visitors therefore cannot take the rest from the users.
+const VISITOR_DIVISOR: usize = 4;
+
+/// The pause before the store checks again whether it has room to protect visitors.
+const ROOM_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The reason for a new key, which decides the [eviction](super::eviction) order of its session.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Origin {
-    /// The client had no session. The new session is evicted first until its cookie comes back.
-    FirstVisit,
-    /// A login, or an earlier request of the same client.
-    KnownClient,
+    Visit,
+    Renewal,
 }
 
 /// The shared values of a store. They do not keep the node running.
@@ -61,9 +67,13 @@ pub(super) struct Sessions {
     pub(super) rules: Rules,
     pub(super) catch_up: CatchUp,
     pub(super) other_tasks: OtherTasks,
+    node: WeakCluster,
+    pub(super) clock: Clock,
     lifetime_warning: Once,
     /// The sessions whose last mark has a timestamp from a faster clock.
     marked_ahead: Recent<Hash>,
+    /// Whether the last check has found no room to protect visitors.
+    lacks_room: Recent<()>,
 }
 
 impl Sessions {
@@ -82,9 +92,12 @@ impl Sessions {
             CookieKey::open(node, name, files.map_options("cookie-key")),
         )?;
 
+        let local_copy = LocalCopy::of_map(&records);
         Ok(Self {
             options,
-            local_copy: LocalCopy::of_map(&records),
+            node: node.downgrade(),
+            clock: Clock::new(local_copy.now()),
+            local_copy,
             records,
             revocations: Revocations::new(revoked, allow_lists),
             cookie_key,
@@ -95,6 +108,7 @@ impl Sessions {
             other_tasks: OtherTasks::new(),
             lifetime_warning: Once::new(),
             marked_ahead: Recent::new(Duration::from_micros(CROWDED_MARK_INTERVAL)),
+            lacks_room: Recent::new(ROOM_CHECK_INTERVAL),
         })
     }
 
@@ -138,7 +152,11 @@ impl Sessions {
 
     /// Returns whether a session was revoked, or has reached its maximum lifetime.
     pub(super) fn has_ended(&self, Session { key, id }: &Session) -> bool {
-        self.now() >= self.end_of_life(id) || self.revocations.have_ended(*key, Some(id))
+        self.is_past_lifetime(id) || self.revocations.have_ended(*key, Some(id))
+    }
+
+    pub(super) fn is_past_lifetime(&self, id: &Id) -> bool {
+        self.now() >= self.end_of_life(id)
     }
 
     fn end_of_life(&self, id: &Id) -> u64 {
@@ -176,7 +194,7 @@ impl Sessions {
     pub(super) async fn find(&self, key: Hash) -> Result<Option<Stored>, SessionError> {
         let mut stored = self.stored(key);
 
-        // The session may be unprotected, because its cookie may be coming back for the first time.
+        // The session may be that of a visitor, which is unprotected.
         let protected_only = false;
         if stored.is_none() && self.local_copy.may_lack_entries(protected_only) {
             let entry_keys = SLOTS.map(|slot| entry_key(key, slot).to_vec());
@@ -203,10 +221,11 @@ impl Sessions {
     /// Records that a session is in use, unless a recent write shows that already.
     pub(super) fn mark_used(&self, session: &Session, stored: &Stored) {
         let now = self.now();
-        let is_due = self.is_mark_due(stored.last_write, now);
-        // The first use always needs a mark. A write from a faster clock keeps looking due, so `marked_ahead` keeps
-        // each further read from marking the session again.
-        let needs_mark = stored.record.is_unused || (is_due && !self.marked_ahead.contains(session.key));
+        let is_due = self.is_mark_due(stored, now);
+        let gains_protection = stored.record.is_unprotected && self.has_room_for_visitors();
+        // A write from a faster clock keeps looking due, so `marked_ahead` keeps each further read from marking the
+        // session again.
+        let needs_mark = gains_protection || (is_due && !self.marked_ahead.contains(session.key));
         if !needs_mark {
             return;
         }
@@ -215,15 +234,46 @@ impl Sessions {
             self.marked_ahead.insert(session.key);
         }
 
-        let record = stored.record.clone().into_used(session.id);
+        let is_unprotected = stored.record.is_unprotected && !gains_protection;
+        let record = Record { id: Some(session.id), is_unprotected, ..stored.record.clone() };
         // If the write fails, the session is only evicted earlier.
         let _ = self.write(session.key, Slot::Extension, record);
     }
 
+    /// Returns whether a session that was never renewed may become protected. If not, warns of early evictions.
+    fn has_room_for_visitors(&self) -> bool {
+        let share = self.options.max_bytes / VISITOR_DIVISOR;
+        if self.local_copy.memory() < share {
+            return true;
+        }
+        if self.lacks_room.contains(()) {
+            return false;
+        }
+
+        let name = &*self.options.name;
+        let protected_bytes =
+            self.node.upgrade().and_then(|node| Some(node.metrics().maps.get(name)?.budget_used));
+        if protected_bytes.is_some_and(|bytes| bytes < share as u64) {
+            return true;
+        }
+
+        self.lacks_room.insert(());
+        let idle_time =
+            Duration::from_micros(self.now().saturating_sub(self.local_copy.cutoffs().unprotected));
+        if idle_time < self.options.ttl {
+            tracing::warn!(
+                name,
+                ?idle_time,
+                "sessions without a login are evicted before they expire; raise max_bytes"
+            );
+        }
+        false
+    }
+
     /// Returns whether a session's last write is old enough for a mark. The fuller the map is, the sooner that is so.
-    fn is_mark_due(&self, last_write: u64, now: u64) -> bool {
+    fn is_mark_due(&self, stored: &Stored, now: u64) -> bool {
         // A write from a faster clock has an unknown age, and counts as old.
-        let age = now.abs_diff(last_write);
+        let age = now.abs_diff(stored.last_write);
         if age >= MARK_INTERVAL {
             return true;
         }
@@ -232,8 +282,10 @@ impl Sessions {
         }
 
         // Beyond the capacity, even sessions that were used within these intervals may be evicted.
-        // `eviction_age` is the age of the newest used sessions that the map has evicted.
-        let eviction_age = now.saturating_sub(self.local_copy.cutoffs().protected);
+        // `eviction_age` is the age of the newest sessions of the same class that the map has evicted.
+        let cutoffs = self.local_copy.cutoffs();
+        let cutoff = if stored.record.is_unprotected { cutoffs.unprotected } else { cutoffs.protected };
+        let eviction_age = now.saturating_sub(cutoff);
         age >= eviction_age / MARKS_BEFORE_EVICTION
     }
 
@@ -295,9 +347,9 @@ impl Sessions {
         let stamp_in_request = Request::with(self, |request| {
             let elapsed = microseconds(request.began.elapsed());
             let began = now.saturating_sub(elapsed);
-            self.rules.stamp(base, state, began, &mut request.known_rules)
+            self.rules.stamp(base, state, began, &request.known_rules)
         });
-        stamp_in_request.unwrap_or_else(|| self.rules.stamp(base, state, now, &mut KnownRules::all()))
+        stamp_in_request.unwrap_or_else(|| self.rules.stamp(base, state, now, &KnownRules::all()))
     }
 
     pub(super) fn new_record(&self, session: &Session, state: State, ttl: Duration, stamp: &Stamp) -> Record {
@@ -329,8 +381,8 @@ impl Sessions {
             return Ok(false);
         }
 
-        let is_unused = origin == Origin::FirstVisit;
-        self.insert(session, Record { is_unused, ..record })?;
+        let is_unprotected = origin == Origin::Visit;
+        self.insert(session, Record { is_unprotected, ..record })?;
         self.confirm_records().await?;
         Ok(true)
     }
@@ -350,7 +402,7 @@ impl Sessions {
         let stamp = self.stamp(Some(base), &state, now).encode();
 
         let expires = self.expiry(&session.id, ttl);
-        let record = current.into_used(session.id).with_expiry(expires, now);
+        let record = current.with_id(session.id).with_expiry(expires, now);
         // Unlike `now`, `written` is later than the current record even if the local clock is behind.
         self.insert(session, Record { state, stamp, changed: record.written, ..record })?;
         self.confirm_records().await
@@ -368,7 +420,7 @@ impl Sessions {
         let is_shortened = expires < current.expires;
         let is_about_to_expire = current.expires.saturating_sub(now) < microseconds(self.options.timeout);
 
-        let record = current.into_used(session.id).with_expiry(expires, now);
+        let record = current.with_id(session.id).with_expiry(expires, now);
         self.write(session.key, Slot::Extension, record)?;
 
         // Most requests need not wait, because the session stays valid on all replicas while the extension is

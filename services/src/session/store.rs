@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use actix_memberlist::internal::{CheckMode, open_with_check, with_view};
+use actix_memberlist::internal::{open_with_check, with_view};
 use actix_memberlist::shared_values::SyncState;
 use actix_memberlist::{Cluster, MemberState, ReadinessCheck, SendError};
 use serde::Serialize;
@@ -15,8 +15,6 @@ use super::cookie_key::Secret;
 use super::deletion::PendingDeletion;
 use super::error::SessionError;
 use super::options::SessionOptions;
-use super::other_tasks::TaskId;
-use super::scan::OtherTask;
 use super::sessions::Sessions;
 use super::upkeep;
 
@@ -66,9 +64,6 @@ pub(super) enum Caller {
 impl ClusterSessionStore {
     /// Opens the store with the default [`SessionOptions`].
     ///
-    /// This adds no readiness check, so use it only in tests and tools. In a service, use
-    /// [`open_with`](Self::open_with) and [`SessionOptions::with_readiness_check`].
-    ///
     /// # Errors
     /// The same errors as [`open_with`](Self::open_with).
     pub async fn open(node: &Cluster) -> Result<Self, SessionError> {
@@ -79,19 +74,21 @@ impl ClusterSessionStore {
     /// receive the sessions of its peers. If the wait times out, the store opens
     /// [unsynced](Self::sync_state).
     ///
+    /// A replica that has never been ready stays [unready](Cluster::add_readiness_check) until the store is synced,
+    /// for as long as it knows a ready peer. A release that cannot take over the sessions therefore stops its rollout.
+    /// No check remains if opening fails or is cancelled.
+    ///
     /// # Errors
     /// - [`SessionError::Options`] if the options are invalid.
     /// - [`SessionError::Open`] if the node has stopped, the name is in use with other types or options, or the
     ///   store's [files](SessionOptions::persist) are unusable.
     pub async fn open_with(node: &Cluster, options: SessionOptions) -> Result<Self, SessionError> {
         options.validate().map_err(SessionError::Options)?;
-        if !options.has_readiness_check {
-            return Self::start(node, options).await;
-        }
 
+        let mode = options.readiness_check;
         let description = options.readiness_description();
         let start = Box::pin(Self::start(node, options));
-        open_with_check(node, CheckMode::Strict, &description, start, |store| store.into()).await
+        open_with_check(node, mode, &description, start, |store| store.into()).await
     }
 
     async fn start(node: &Cluster, options: SessionOptions) -> Result<Self, SessionError> {
@@ -135,8 +132,8 @@ impl ClusterSessionStore {
     /// Returns the number of ended sessions, which includes the session of the current request.
     ///
     /// The call is final, like a logout. It stores a rule, which also ends the matching sessions that this replica
-    /// cannot see. To keep the current client logged in, call `renew` or `cycle_id` in the same task. With actix-web,
-    /// that must be the handler's own task.
+    /// cannot see. To keep the current client logged in, await this call in the handler's own task, and call `renew` or
+    /// `cycle_id`.
     ///
     /// A `field` that starts with `/` is a [JSON pointer](Value::pointer), such as `/axum-login.data/user_id`.
     /// An integer also matches its decimal text, and the reverse, which takes a second rule.
@@ -145,8 +142,7 @@ impl ClusterSessionStore {
     ///
     /// - A renewal in the same request counts as a new login, which a concurrent logout does not end.
     /// - A login in any other request that is in progress ends, because it may have checked the old password.
-    /// - A call in a spawned task or an actor cannot tell which request it works for. It spares the first of those logins
-    ///   that completes on this replica.
+    /// - A call in a spawned task or an actor spares no login, because it cannot tell which request it works for.
     /// - Two overlapping requests that call this for one user can therefore end each other's login.
     /// - If a replica has not received the rule yet, as in a partition, the rule also ends a login there in
     ///   the hour after the call. That user must log in again.
@@ -172,29 +168,14 @@ impl ClusterSessionStore {
         value: &T,
     ) -> Result<usize, SessionError> {
         let value = serde_json::to_value(value).map_err(SessionError::of_encoding)?;
-        let task = if TaskId::current().is_some() { OtherTask::MayLogIn } else { OtherTask::Unrelated };
-        self.end_where_as(task, field, &value).await
-    }
-
-    /// Like [`end_where`](Self::end_where), but spares no login of another task.
-    pub(crate) async fn end_where_for_operator(
-        &self,
-        field: &str,
-        value: &Value,
-    ) -> Result<usize, SessionError> {
-        self.end_where_as(OtherTask::Unrelated, field, value).await
-    }
-
-    async fn end_where_as(&self, task: OtherTask, field: &str, value: &Value) -> Result<usize, SessionError> {
         self.wait_until_synced().await?;
-        self.sessions.end_where(field, value, task).await.map_err(|error| self.correct_if_stopped(error))
+        self.sessions.end_where(field, &value).await.map_err(|error| self.correct_if_stopped(error))
     }
 
     /// Ends every session, for example after a leak. Returns the number of ended sessions that this replica had.
     ///
     /// The call is final, so it also ends the sessions of a replica that returns later. It affects logins as
-    /// [`end_where`](Self::end_where) does, but spares only that of the request in whose task it runs. Users can log in
-    /// again as soon as the call has returned.
+    /// [`end_where`](Self::end_where) does. Users can log in again as soon as the call has returned.
     ///
     /// # Errors
     /// - [`SessionError::Rule`] if the budget for rules is full.

@@ -40,7 +40,8 @@ fn record_has_the_released_fields() {
 #[test]
 fn record_has_the_added_fields_only_if_they_are_set() {
     let id = Id { session: [0; 16], lineage: [255; 16], created: 1 };
-    let record = Record { is_unused: true, ..Record::new(id, Default::default(), 2, 9).with_expiry(3, 0) };
+    let record =
+        Record { is_unprotected: true, ..Record::new(id, Default::default(), 2, 9).with_expiry(3, 0) };
     let text = serde_json::to_string(&record).unwrap();
     let added =
         r#""keep_until":9,"id":"AAAAAAAAAAAAAAAAAAAAAP////////////////////8BAAAAAAAAAA","unused":true"#;
@@ -58,8 +59,15 @@ fn entry_keys_are_what_the_map_encodes() {
 
 #[test]
 fn revocation_keys_are_what_the_set_encodes() {
-    for revocation in [Revocation::Session(hash("key")), Revocation::Lineage([255; 16])] {
-        assert_eq!(encode(&revocation), revocation.encode());
+    let id = Id { session: [1; 16], lineage: [2; 16], created: 1 };
+    for (revocation, variant, hash) in [
+        (Revocation::Key([3; 16]), 0, [3; 16]),
+        (Revocation::Renewal(id), 0, id.session),
+        (Revocation::NewKey(id), 0, hash(id.session)),
+        (Revocation::Logout(id.lineage), 1, id.lineage),
+    ] {
+        assert_eq!(encode(&revocation.element()), revocation.encode());
+        assert_eq!(revocation.encode().split_first(), Some((&variant, &hash[..])));
     }
 }
 
@@ -77,7 +85,7 @@ fn raw_record_reads_every_combination_of_fields_at_every_size() {
                 keep_until: fields & 1,
                 id: (fields & 2 != 0).then(|| Id::first([255; 16], 1)),
                 stamp: (fields & 4 != 0).then(|| "AQ/+".to_owned()),
-                is_unused: fields & 8 != 0,
+                is_unprotected: fields & 8 != 0,
             };
             let encoded = encode(&Json(record));
             let parsed = RawRecord::of(&encoded).unwrap().parse().unwrap();

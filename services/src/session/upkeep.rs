@@ -408,7 +408,7 @@ impl Upkeep {
         if may_be_valid_on_peers {
             // If there is no room for the new revocation, the removal still ends the session on the replicas
             // that are in contact.
-            let _ = self.sessions.revoke(Revocation::Session(key));
+            let _ = self.sessions.revoke(Revocation::Key(key));
         }
         self.sessions.remove_entries(key);
     }

@@ -25,7 +25,6 @@ use crate::session::error::SessionError;
 use crate::session::id::Session;
 use crate::session::lookup::{Key, Status};
 use crate::session::other_tasks::TaskId;
-use crate::session::renewal::Renewal;
 use crate::session::request::{Intent, Plan, Request, SavedKey, Substitution};
 use crate::session::state::State;
 use crate::session::store::{Caller, ClusterSessionStore};
@@ -123,15 +122,15 @@ impl<'s> Adapter<'s> {
 
         // `flush` removes a note with all other fields, so this is a renewal.
         if self.calls.is_in_request() {
-            let plan = self.begin_renewal(note).unwrap_or_else(|| self.calls.plan_for(&state));
-            return self.renew(plan, state, record).await;
+            self.begin_renewal(note);
+            return self.renew(self.calls.plan_for(&state), state, record).await;
         }
 
         // The application saves in a spawned task, so the renewal needs a `Request` of its own. Even an empty
         // state is stored, because the application may fill the session afterwards.
         let renewal = async {
-            let plan = self.begin_renewal(note).unwrap_or_else(|| self.calls.plan());
-            self.renew(plan, state, record).await
+            self.begin_renewal(note);
+            self.renew(self.calls.plan(), state, record).await
         };
         let (result, _) = Request::serve(&self.calls.store.sessions, Box::pin(renewal)).await;
         result
@@ -162,10 +161,8 @@ impl<'s> Adapter<'s> {
         self.calls.plan()
     }
 
-    /// Records in the request that it renews the session from `note`. Returns a plan only in the special case
-    /// that the task which loaded the session has also ended it, so that the renewal is a new login.
-    fn begin_renewal(&self, note: Note) -> Option<Plan> {
-        let Note { status, base, task } = note;
+    /// Records in the request that it renews the session from a note.
+    fn begin_renewal(&self, Note { status, base, .. }: Note) {
         self.calls.with_request(|request| {
             request.adopt_load(status, base);
             request.intent = Intent::Renew;
@@ -173,13 +170,6 @@ impl<'s> Adapter<'s> {
             // `end_where` may have run before the request knew its session.
             request.has_ended_own_session |= request.is_ended_by_own_rules();
         });
-
-        let Status::Valid(session) = status else { return None };
-        let loading_task = task?;
-        if !self.calls.sessions.other_tasks.was_ended_by(loading_task, session) {
-            return None;
-        }
-        Some(Plan::Renew(Box::new(Renewal::as_new_login(session))))
     }
 
     /// Carries out `plan` for a record that has a [`Note`], and gives the record its new ID.

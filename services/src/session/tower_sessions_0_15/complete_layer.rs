@@ -57,7 +57,6 @@ impl ClusterSessionStore {
     ///
     /// - After `clear`, `cycle_id` counts as a new login, which a concurrent logout does not end.
     /// - A logout misses a completed concurrent renewal if it follows `cycle_id`, or runs in yet another task.
-    /// - `end_where` in yet another spawned task logs this browser out too.
     /// - If a slow request finds its cookie invalid, its response can remove or replace the cookie of a newer login.
     ///
     /// # Rare orders of calls

@@ -124,7 +124,7 @@ impl ClusterSessionLayer {
             // The cookie's session has arrived in the meantime, and must not be overwritten.
             Some(Status::Missing(old)) if sessions.has_arrived(old.key) => Ok(()),
             Some(Status::Missing(old)) => {
-                sessions.insert(&old, record.into_used(old.id))?;
+                sessions.insert(&old, record.with_id(old.id))?;
                 sessions.confirm_records().await
             }
             _ => {

@@ -43,6 +43,57 @@ async fn crawlers_evict_only_each_other(cluster: TestCluster) {
     assert!(map.evictions >= 90 && map.evictions_in_use == 0 && map.budget_used < 4096, "{map:?}");
 }
 
+#[cluster_test(seeds = 2)]
+async fn visitors_who_return_their_cookies_log_no_idle_user_out(cluster: TestCluster) {
+    let sites: [_; 3] = start_with(&cluster, options()).await;
+    let mut idle = Vec::new();
+    for site in &sites {
+        idle.push(login(site, "ann").await);
+    }
+    let mut visitors = Vec::new();
+    for site in &sites {
+        visitors.extend(visit(site, 200).await);
+    }
+    // Neither a change nor the cookie of an evicted session makes a visitor a user.
+    for cookie in &visitors {
+        assert!(sites[0].send("cart=tea", cookie).await.cookie.is_some());
+    }
+
+    // Later logins evict visitors too.
+    while metrics(&cluster.node(0), "").budget_used < BUDGET as u64 * 3 / 4 {
+        idle.push(login(&sites[0], "ann").await);
+        assert!(idle.len() < 1000);
+    }
+    cluster.rolling_deploy(app_with(options())).await;
+    let sites = ready_sites(&cluster);
+    idle.iter().for_each(|cookie| assert_on(&sites, cookie, Some("ann")));
+    assert!(idle.len() > 60, "{} users", idle.len());
+    assert_within_budget(&cluster);
+}
+
+#[test]
+fn visitors_are_protected_from_crawlers_up_to_a_quarter_of_the_budget() {
+    for seed in seeds(0..2) {
+        Log::during(|log| {
+            TestCluster::run(seed, async |cluster| {
+                let sites: [_; 1] = start_with(&cluster, options()).await;
+                crawl(&sites, 400).await;
+                let mut protected = Vec::new();
+                while metrics(&cluster.node(0), "").budget_used < BUDGET as u64 / 4 {
+                    protected.extend(visit(&sites[0], 1).await);
+                }
+                assert!(log.with("without a login").is_empty());
+
+                let unprotected = visit(&sites[0], 1).await;
+                crawl(&sites, 400).await;
+                protected.iter().for_each(|cookie| assert_on(&sites, cookie, Some("guest")));
+                assert_eq!(user(&sites[0], &unprotected[0]).await, "-");
+                assert_eq!(log.with("without a login").len(), 1);
+            });
+        });
+    }
+}
+
 #[test]
 fn beyond_the_capacity_the_longest_unused_sessions_go_and_are_reported() {
     for seed in seeds(0..3) {
@@ -51,26 +102,30 @@ fn beyond_the_capacity_the_longest_unused_sessions_go_and_are_reported() {
                 let [a, b, _] = start_with(&cluster, options().ttl(7 * DAY)).await;
                 let a = a.with_ttl(Ttl::WEEK);
 
-                let regular = open_form(&a).await;
+                let regular = login(&a, "guest").await;
                 let mut others = Vec::new();
                 for hour in 0..30 {
                     assert_ne!(user(&b, &regular).await, "-", "in hour {hour}");
                     for _ in 0..20 {
-                        others.push(open_form(&a).await);
-                        // The login form survives the requests of a few crawlers.
+                        others.push(login(&a, "guest").await);
+                        // A login form survives the requests of a few crawlers.
+                        let form = open_form(&a).await;
                         crawl(std::slice::from_ref(&a), 2).await;
-                        assert_ne!(user(&b, others.last().unwrap()).await, "-", "in hour {hour}");
+                        // In the first hours, its return would protect the form, which would count as evicted later.
+                        if hour > 5 {
+                            assert_ne!(user(&b, &form).await, "-", "in hour {hour}");
+                        }
                     }
                     assert_within_budget(&cluster);
                     advance(&cluster, HOUR).await;
                 }
                 let evicted = metrics(&cluster.node(0), "").evictions_in_use as usize;
                 assert!((350..480).contains(&evicted), "{evicted} of {}", others.len());
-                for (number, cookie) in others.iter().enumerate().rev() {
-                    // Each of these loads writes a mark, which evicts nothing because it replaces an entry.
+                for (number, cookie) in others[..=evicted].iter().enumerate() {
+                    // Only the last load writes a mark, which may evict another session.
                     assert_eq!(
                         user(&a, cookie).await == "guest",
-                        number >= evicted,
+                        number == evicted,
                         "session {number} of {evicted} evicted"
                     );
                 }
@@ -156,7 +211,7 @@ async fn a_release_whose_budget_is_too_small_for_the_users_stays_unsynced(cluste
     cluster.terminate(2, secs(5)).await;
 
     let cookies = visit(&a, 125).await;
-    cluster.start(1, app_with(options().max_bytes(BUDGET / 4))).await;
+    cluster.start(1, app_with(options().max_bytes(BUDGET / 4).without_readiness_check())).await;
     cluster.run_for(SETTLE).await;
     assert_eq!(cluster.app::<ClusterSessionStore>(2).sync_state(), SyncState::Unsynced);
     let sites = ready_sites(&cluster);
@@ -164,14 +219,14 @@ async fn a_release_whose_budget_is_too_small_for_the_users_stays_unsynced(cluste
 }
 
 #[cluster_test(seeds = 2)]
-async fn a_bot_that_returns_its_cookies_logs_no_active_user_out(cluster: TestCluster) {
+async fn a_bot_that_logs_in_logs_no_active_user_out(cluster: TestCluster) {
     let [site] = start_with(&cluster, options()).await;
     let idle = login(&site, "bob").await;
     let active = join_all((0..5).map(|_| login(&site, "ann"))).await;
 
     // The bot fills the store in about ten minutes.
     for round in 0..45 {
-        visit(&site, 10).await;
+        join_all((0..10).map(|_| login(&site, "bot"))).await;
         for cookie in &active {
             assert_eq!(user(&site, cookie).await, "ann", "in round {round}");
         }

@@ -48,7 +48,7 @@ async fn a_ttl_above_that_of_the_store_works_up_to_the_maximum_lifetime(cluster:
     for (hours, users) in
         [(23, [Some("ann"), Some("bob")]), (29 * 24, [None, Some("bob")]), (2, [None, None])]
     {
-        advance(&cluster, hours * HOUR).await;
+        advance_and_compare_clocks(&cluster, hours * HOUR).await;
         assert_everywhere(&cluster, &day, users[0]);
         assert_everywhere(&cluster, &endless, users[1]);
     }
@@ -59,7 +59,7 @@ async fn a_shortened_session_stays_expired_when_its_entries_are_dropped(cluster:
     let [a, b] = start(&cluster).await;
     let cookie = login(&a.with_ttl(Ttl::WEEK), "ann").await;
     extend(&b, &cookie, Ttl::MINUTE).await;
-    advance(&cluster, DAY).await;
+    advance_and_compare_clocks(&cluster, DAY).await;
     assert_everywhere(&cluster, &cookie, None);
 }
 

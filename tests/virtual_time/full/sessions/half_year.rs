@@ -2,12 +2,11 @@
 //! deploy, a crash, a partition, a pause and several password changes. On some days, a bot with cookies fills the store.
 //! Some handlers are spawned or aborted, and some requests are long polls.
 //!
-//! The budgets and the traffic are scaled down by the same factor. Only the tier `nightly` runs all 183 days.
+//! Half of the seeds use the default options. The other seeds save the sessions, and some scale the budgets down by
+//! the same factor as the traffic. Only the tier `nightly` runs all 183 days.
 //!
-//! The checks allow these exceptions, which the manual lists as limits:
-//!
-//! - Until a replica is back in contact, it may lack a login, and may accept a session that has ended.
-//! - A full store evicts the sessions that have been unused for longest, so the users stay active during a flood.
+//! The checks allow one exception, which the manual lists as a limit: until a replica is back in contact, it may lack a
+//! login, and may accept a session that has ended.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -39,6 +38,18 @@ const OLD_DISKS: usize = 40;
 /// The number of days between two floods.
 const FLOOD_INTERVAL: usize = 8;
 
+/// The options of the store in one run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Setup {
+    Default,
+    SavedWithStrictCheck,
+    SavedWithSmallBudgets,
+}
+
+/// The seed selects one of these.
+const SETUPS: [Setup; 4] =
+    [Setup::SavedWithSmallBudgets, Setup::Default, Setup::SavedWithStrictCheck, Setup::Default];
+
 /// An incident, which happens before the usual traffic of its hour.
 #[derive(Clone, Copy)]
 enum Event {
@@ -63,6 +74,7 @@ struct Replica {
 struct Simulation {
     cluster: TestCluster,
     rng: Xoshiro256PlusPlus,
+    setup: Setup,
     scale: usize,
     hour: usize,
     /// The replicas that get requests.
@@ -76,8 +88,6 @@ struct Simulation {
     old_disks: VecDeque<MemoryStore>,
     /// The disk of the next replica that starts. It gets a new disk otherwise.
     next_disk: Rc<RefCell<Option<MemoryStore>>>,
-    /// The hour until which a replica may report that it has evicted the sessions of a flood.
-    flooded_until: usize,
     /// How often the run has exercised each of its subjects.
     coverage: BTreeMap<&'static str, u64>,
     /// The hours in which each guarantee was broken.
@@ -88,6 +98,7 @@ impl Simulation {
     fn new(cluster: TestCluster, scale: usize) -> Self {
         Self {
             rng: Xoshiro256PlusPlus::seed_from_u64(cluster.seed()),
+            setup: SETUPS[cluster.seed() as usize % SETUPS.len()],
             cluster,
             scale,
             hour: 0,
@@ -97,7 +108,6 @@ impl Simulation {
             checked: 0,
             old_disks: VecDeque::new(),
             next_disk: Rc::default(),
-            flooded_until: 0,
             coverage: BTreeMap::new(),
             violations: BTreeMap::new(),
         }
@@ -107,12 +117,16 @@ impl Simulation {
     fn app(&self) -> impl AsyncFn(Cluster) -> Replica + use<> {
         let budget = BUDGET / self.scale + FIXED_MEMORY;
         let next_disk = self.next_disk.clone();
+        let setup = self.setup;
         async move |node| {
             let disk = next_disk.take().unwrap_or_default();
-            let options = SessionOptions::new().max_bytes(budget).max_revocation_bytes(budget);
-            let open_store = app_with(options.persist_in_memory(disk.clone()));
-            let store = open_store(node.clone()).await;
-            node.add_readiness_check(&store);
+            let saved = SessionOptions::new().persist_in_memory(disk.clone());
+            let options = match setup {
+                Setup::Default => SessionOptions::new(),
+                Setup::SavedWithStrictCheck => saved.with_readiness_check(),
+                Setup::SavedWithSmallBudgets => saved.max_bytes(budget).max_revocation_bytes(budget),
+            };
+            let store = app_with(options)(node).await;
 
             let fixed = Adapter::ALL.map(|adapter| Site::new(adapter, store.clone()).with_ttl(Ttl::DAY));
             let sliding = fixed.each_ref().map(|site| site.sliding(Ttl::DAY));
@@ -152,13 +166,14 @@ impl Simulation {
         let revoked = metrics(&self.cluster.node(number), ".revoked");
         assert!(sessions.bytes <= sessions.budget, "{sessions:?}");
         assert!(revoked.bytes <= revoked.budget, "{revoked:?}");
-        if sessions.evictions_in_use > 0 && self.hour >= self.flooded_until {
-            self.report("sessions in use were evicted without a flood".to_owned());
+        if sessions.evictions_in_use > 0 {
+            self.report("protected sessions were evicted".to_owned());
         }
 
-        self.cover("evicted sessions", sessions.evictions);
-        self.cover("evicted sessions of bots with cookies", sessions.evictions_in_use);
-        self.cover("evicted revocations", revoked.evictions);
+        if self.setup == Setup::SavedWithSmallBudgets {
+            self.cover("evicted sessions", sessions.evictions);
+            self.cover("evicted revocations", revoked.evictions);
+        }
 
         self.old_disks.push_front(self.replica(number).disk);
         self.old_disks.truncate(OLD_DISKS);
@@ -266,9 +281,9 @@ impl Simulation {
 }
 
 #[test]
-fn no_login_fails_no_active_user_is_logged_out_and_no_ended_session_returns() {
+fn no_login_fails_no_user_is_logged_out_and_no_ended_session_returns() {
     let days = by_tier(8, 8, 183);
-    for seed in seeds(0..1) {
+    for seed in seeds(0..by_tier(2, 4, 2)) {
         TestCluster::run(seed, async |cluster| {
             let mut simulation = Simulation::new(cluster, SCALE);
             simulation.cluster.start(3, simulation.app()).await;

@@ -76,6 +76,15 @@ async fn advance(cluster: &TestCluster, time: Duration) {
     cluster.run_for(Duration::from_millis(1100)).await;
 }
 
+/// Like [`advance`], but the replicas then compare their clocks, as they do at the next lookup of an unknown session.
+async fn advance_and_compare_clocks(cluster: &TestCluster, time: Duration) {
+    advance(cluster, time).await;
+    for store in ready_stores(cluster) {
+        let unknown_id = "A".repeat(22);
+        assert_eq!(calls::load(&calls::Calls { adapter: Adapter::Tower, store }, &unknown_id).await, None);
+    }
+}
+
 /// Returns the metrics of the shared value whose name is that of the store plus `suffix`.
 fn metrics(node: &Cluster, suffix: &str) -> MapMetrics {
     node.metrics().maps[format!("actix-session{suffix}").as_str()].clone()

@@ -178,7 +178,7 @@ async fn the_longest_ttl_ends_at_the_maximum_lifetime(cluster: TestCluster) {
     let key = login(&a, "ann").await;
     a.update_ttl(&key, &Ttl::MAX).await.unwrap();
     for (time, user) in [(30 * DAY - HOUR, Some("ann")), (2 * HOUR, None)] {
-        advance(&cluster, time).await;
+        advance_and_compare_clocks(&cluster, time).await;
         assert_everywhere(&cluster, &key, user);
     }
 }

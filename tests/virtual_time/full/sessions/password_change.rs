@@ -1,7 +1,5 @@
 //! A request calls `end_where`, and logs its own browser in again.
 
-use actix_memberlist_services::internal::end_sessions_where;
-use memberlist_tests::campaign::spawn;
 use memberlist_tests::{cluster_test, ms};
 
 use super::browser::*;
@@ -67,33 +65,10 @@ async fn a_logout_and_a_login_in_the_same_request_work_with_tower_sessions(clust
     }
 }
 
-/// With `actix-session`, the handler's own task must call `end_where`.
-#[cluster_test]
-async fn a_login_in_the_same_request_works_in_a_spawned_task_with_tower_sessions(cluster: TestCluster) {
-    let sites = start(&cluster).await.map(|site| Site::new(Adapter::Tower, site.store));
-    for script in ["spawn end=ann renew user=ann", "spawn renew end=ann", "spawn end=ann logout user=ann"] {
-        assert_only_the_new_cookie_works(&sites, script).await;
-        assert_only_the_new_cookie_works(&sites, &format!("read {script}")).await;
-    }
-}
-
-#[cluster_test]
-async fn a_login_in_a_spawned_task_works_after_a_concurrent_renewal_with_tower_sessions(
-    cluster: TestCluster,
-) {
-    let [site] = start(&cluster).await.map(|site| Site::new(Adapter::Tower, site.store));
-    for change in ["spawn wait=100 end=ann renew", "read spawn wait=100 end=ann renew"] {
-        let old = login(&site, "ann").await;
-        let (own, stolen) =
-            tokio::join!(new_cookie(&site, change, &old), new_cookie(&site, "wait=40 renew", &old));
-        assert_eq!([user(&site, &own).await, user(&site, &stolen).await], ["ann", "-"], "{change}");
-    }
-}
-
 #[cluster_test]
 async fn a_login_in_the_same_request_works_in_a_stack_that_is_built_by_hand(cluster: TestCluster) {
     let sites = start(&cluster).await.map(|site| Site::new(Adapter::Tower, site.store).by_hand());
-    for script in SCRIPTS.into_iter().chain(["read spawn end=ann renew user=ann"]) {
+    for script in SCRIPTS {
         assert_only_the_new_cookie_works(&sites, script).await;
     }
 }
@@ -230,45 +205,36 @@ async fn a_slow_login_ends_only_if_it_began_before_the_call(cluster: TestCluster
 }
 
 #[cluster_test(seeds = 2)]
-async fn a_call_in_a_spawned_task_keeps_the_login_of_a_browser_that_had_no_user(cluster: TestCluster) {
+async fn a_call_in_a_spawned_task_spares_no_login(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     for script in [
-        "spawn end=ann renew user=ann",
-        "spawn renew end=ann end=ann user=ann",
-        "spawn end=ann user=ann",
-        "spawned-end=ann user=ann save cart=tea",
+        "spawn end=ann wait=500 renew user=ann",
+        "read spawn end=ann wait=500 renew",
+        "spawn renew end=ann wait=500 user=ann",
+        "spawned-end=ann wait=500 renew user=ann",
     ] {
-        for old in [String::new(), open_form(&a).await] {
-            let stolen = login(&a, "ann").await;
+        for old in [String::new(), open_form(&a).await, login(&a, "ann").await] {
+            // The thieves have checked the old password, and finish before the request that has changed it.
             let thieves = [&a, &b].map(|site| site.spawn("wait=200 renew user=ann", ""));
+            let own = b.send(&format!("wait=100 {script}"), &old).await.cookie_or(&old);
 
-            let own = new_cookie(&b, &format!("wait=100 {script}"), &old).await;
-            assert_everywhere(&cluster, &own, Some("ann"));
-            assert_everywhere(&cluster, &stolen, None);
             for thief in thieves {
                 assert_everywhere(&cluster, &thief.await.cookie_or(""), None);
             }
+            assert_ne!(user(&a, &own).await, "ann", "{script}");
+            assert_everywhere(&cluster, &login(&b, "ann").await, Some("ann"));
         }
     }
 }
 
-#[cluster_test(seeds = 2)]
-async fn a_call_in_a_spawned_task_spares_no_login_that_an_earlier_call_has_ended(cluster: TestCluster) {
+#[cluster_test(seeds = 4)]
+async fn a_call_in_a_spawned_task_spares_no_renewal_of_a_stolen_cookie(cluster: TestCluster) {
     let [site] = start(&cluster).await;
-    let thief = site.spawn("spawn wait=200 end=ann renew user=ann", "");
-    new_cookie(&site, "wait=100 end=ann renew user=ann", "").await;
-    assert_everywhere(&cluster, &thief.await.cookie_or(""), None);
-}
-
-#[cluster_test(seeds = 2)]
-async fn a_call_of_an_operator_spares_no_login(cluster: TestCluster) {
-    let [site] = start(&cluster).await;
-    let thief = site.spawn("wait=200 renew user=ann", "");
-    cluster.run_for(ms(100)).await;
-
-    let call = spawn(async move { end_sessions_where(&site.store, "user", &"ann".into()).await });
-    assert_eq!(call.await.unwrap(), Ok(0));
-    assert_everywhere(&cluster, &thief.await.cookie_or(""), None);
+    let call = case(&cluster, &["end", "end-matching"]);
+    let old = login(&site, "ann").await;
+    let thief = site.spawn("read spawn wait=200 renew", &old);
+    site.send(&format!("read spawn wait=100 {call}=ann renew wait=500"), &old).await;
+    assert_everywhere(&cluster, &thief.await.cookie_or(&old), None);
 }
 
 /// The store cannot tell the second request from that of a thief.

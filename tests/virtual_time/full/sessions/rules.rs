@@ -87,7 +87,7 @@ async fn an_evicted_session_does_not_return_from_a_file_when_the_budget_is_raise
 
     advance(&cluster, 2 * HOUR).await;
     while metrics(&cluster.node(0), "").evictions_in_use == 0 {
-        visit(&a, 1).await;
+        login(&a, "bob").await;
     }
     assert_eq!(end(&a, "ann").await, 0, "the session was not evicted");
     let later = login(&a, "ann").await;
@@ -262,7 +262,7 @@ async fn a_session_that_a_rule_has_ended_does_not_return_when_the_rule_expires(c
     heal(&cluster).await;
     advance(&cluster, 29 * DAY).await;
     for _ in 0..8 {
-        advance(&cluster, 6 * HOUR).await;
+        advance_and_compare_clocks(&cluster, 6 * HOUR).await;
         assert_everywhere(&cluster, &stolen, None);
     }
 }

@@ -86,7 +86,7 @@ fn layer_replicates_the_same_bytes_in_each_run_of_a_test() {
 }
 
 #[cluster_test(seeds = 2)]
-async fn store_delays_readiness_until_it_is_synced_only_with_the_option(cluster: TestCluster) {
+async fn store_that_opens_after_the_first_readiness_is_checked_only_with_the_option(cluster: TestCluster) {
     let (options, expected) = match cluster.seed() % 2 {
         0 => {
             (SessionOptions::new().with_readiness_check(), r#"waiting for the session store "actix-session""#)
@@ -108,6 +108,26 @@ async fn store_delays_readiness_until_it_is_synced_only_with_the_option(cluster:
     cluster.heal();
     cluster.run_for(SETTLE).await;
     assert_eq!(node.readiness(), Readiness::Ready);
+}
+
+#[cluster_test(seeds = 3)]
+async fn release_that_cannot_take_over_the_sessions_is_unready_beside_a_ready_peer(cluster: TestCluster) {
+    let small = SessionOptions::new().max_bytes(32 << 10);
+    let (options, expected) = match cluster.seed() % 3 {
+        0 => (small, [false, true]),
+        1 => (small.with_readiness_check(), [false, false]),
+        _ => (small.without_readiness_check(), [true, true]),
+    };
+    let [old] = browser::start(&cluster).await;
+    browser::visit(&old, 125).await;
+    // `start` returns only when the replica is ready.
+    let _ = tokio::time::timeout(SETTLE, cluster.start(1, app_with(options))).await;
+    let beside_a_ready_peer = cluster.replica(1).is_ready();
+
+    cluster.node(0).set_tag("drain", "true").await.unwrap();
+    cluster.run_for(secs(5)).await;
+    assert!(!cluster.app::<ClusterSessionStore>(1).sync_state().is_synced());
+    assert_eq!([beside_a_ready_peer, cluster.replica(1).is_ready()], expected);
 }
 
 #[cluster_test]

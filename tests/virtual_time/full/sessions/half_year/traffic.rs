@@ -349,28 +349,14 @@ impl Simulation {
         self.run_bots_with_cookies(bots).await;
     }
 
-    /// A bot with cookies fills the store, while each user reads a page every two minutes.
+    /// A bot with cookies fills the store, while the users are idle.
     pub(super) async fn flood(&mut self) {
-        // The bot's sessions last for a day, and a replica for up to two days.
-        self.flooded_until = self.hour + 4 * 24;
         self.log_in().await;
 
         let bots_per_round = (2 * FLOOD_A_MINUTE).div_ceil(self.scale);
         for _ in 0..24 {
-            for mut user in std::mem::take(&mut self.users) {
-                let number = self.any_replica();
-                let site = self.fixed_site(number, &user.browser);
-                if self.check_user(&mut user, &site).await {
-                    let next_visit = user.next_visit.min(self.hour + 1);
-                    self.users.push(User { last_event: "a flood", next_visit, ..user });
-                }
-            }
-
             self.run_bots_with_cookies(bots_per_round).await;
-
-            // The pause between two marks of a session follows the monotonic clock, which does not jump.
-            self.cluster.run_for(secs(30)).await;
-            advance(&self.cluster, secs(90)).await;
+            advance(&self.cluster, secs(120)).await;
         }
     }
 }
