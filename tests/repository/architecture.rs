@@ -97,8 +97,8 @@ const SERVICES: Layers = Layers {
     rows: "\
 start
 scheduler  rate_limit
-keyed
-placement  topic  singleton  lease_store  session
+keyed  topic
+placement  singleton  lease_store  session
 services  eligibility
 registry",
 };

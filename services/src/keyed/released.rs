@@ -28,6 +28,12 @@ use crate::registry::entry::{HOST, OFFER};
 #[peer_message(kind = "add/1", lane = Bulk)]
 struct Add(String);
 
+/// The type that version 0.1.7 has for the placeholders in a handoff.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "()")]
+#[peer_message(kind = "services.resume/1")]
+struct Placeholder;
+
 /// A kept state of an application, with the types for which JSON has more than one possible form.
 #[derive(Serialize, Deserialize)]
 struct Cart {
@@ -48,6 +54,7 @@ pub(crate) fn add(catalog: &mut Catalog) {
     message!(catalog, DeleteState);
     message!(catalog, EarlyRelease);
     message!(catalog, HostUpdate);
+    message!(catalog, Placeholder);
     message!(catalog, Release);
     message!(catalog, Value<u32>);
 

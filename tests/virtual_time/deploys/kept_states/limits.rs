@@ -78,7 +78,7 @@ fn crowded_host_stops_no_actor_before_its_idle_timeout() {
 fn fullness_counts_the_changed_states_and_their_backups_against_the_tighter_limit() {
     let limits: [(Configure, usize); 2] = [
         (|counters| counters.keep_state().max_keys(125), 80),
-        (|counters| counters.keep_state().max_keys(1000).max_state_bytes(KEYS * 204), 50),
+        (|counters| counters.keep_state().max_keys(1000).max_state_bytes(KEYS * 203), 50),
     ];
     for (configure, percent) in limits {
         TestCluster::run(1, async |cluster| {
