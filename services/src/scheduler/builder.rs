@@ -418,7 +418,9 @@ impl ScheduleBuilder<Services> {
     }
 
     fn progress_store(&self) -> MapStore {
-        let mut options = self.progress_options.clone().unwrap_or_default();
+        // No request needs a job's record, so a record that cannot be synced must not keep the replica unready.
+        let mut options =
+            self.progress_options.clone().unwrap_or_else(|| MapOptions::new().without_readiness_check());
         if let Some(path) = &self.progress_file {
             options = options.persist(path);
         }

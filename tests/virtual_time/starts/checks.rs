@@ -97,7 +97,11 @@ impl Campaign {
                 return Err((Check::StaysReady, format!("{replica} is no longer ready")));
             }
             if !is_ready && !replica.was_ready && replica.has_worked() {
-                return Err((Check::NoWorkOutsideTheCluster, format!("{replica} has work")));
+                if !replica.awaits_only_its_keys() {
+                    return Err((Check::NoWorkOutsideTheCluster, format!("{replica} has work")));
+                }
+                // A replica takes its keys just before it is ready, and must then already be in its cluster.
+                self.check_new_readiness(replica)?;
             }
         }
 

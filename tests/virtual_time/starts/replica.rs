@@ -5,7 +5,7 @@ use std::fmt;
 use std::rc::Rc;
 
 use actix_memberlist::testing::TaskSet;
-use actix_memberlist::{Cluster, ClusterBuilder};
+use actix_memberlist::{Cluster, ClusterBuilder, Readiness};
 use actix_memberlist_services::MemoryLeaseStore;
 use memberlist_tests::secs;
 use tokio::time::Instant;
@@ -74,6 +74,12 @@ impl Replica {
 
     pub fn is_ready(&self) -> bool {
         self.node.readiness().is_ready()
+    }
+
+    /// Returns whether the replica has passed all checks except the one that waits for its share of the keys.
+    pub fn awaits_only_its_keys(&self) -> bool {
+        let is_for_keys = |check: &String| check.starts_with("the keyed actors");
+        matches!(self.node.readiness(), Readiness::Waiting(checks) if checks.iter().all(is_for_keys))
     }
 
     pub fn has_worked(&self) -> bool {
