@@ -63,9 +63,14 @@ impl<'s> Calls<'s> {
     }
 
     /// Fails unless this replica is synced. Within a request, this does not wait for the sync, because another
-    /// replica can serve the request.
+    /// replica can serve the request. The only replica waits, because it becomes ready just before it is synced.
     pub(super) async fn ensure_synced(&self) -> Result<(), SessionError> {
-        if self.is_in_request() { self.store.check_synced() } else { self.store.wait_until_synced().await }
+        match self.store.check_synced() {
+            Err(_) if !self.is_in_request() || self.store.is_only_ready_replica() => {
+                self.store.wait_until_synced().await
+            }
+            result => result,
+        }
     }
 
     /// Returns the session of a key with its record, if the session is valid.

@@ -240,6 +240,10 @@ impl ClusterSessionStore {
         Self { node: self.node.clone(), sessions: self.sessions.clone(), caller }
     }
 
+    pub(super) fn is_only_ready_replica(&self) -> bool {
+        self.node.view().alive_count() == 1 && self.node.readiness().is_ready()
+    }
+
     /// Fails unless the local copy of the sessions is synced with the peers. With an incomplete copy, the store could
     /// accept a session that was logged out. It could also cause the middleware to replace a valid cookie.
     pub(super) fn check_synced(&self) -> Result<(), SessionError> {

@@ -151,21 +151,21 @@ fn panic_drops_only_its_own_actor() {
             assert_eq!(increment(&keyed, key, Increment::Plain).await, Ok(1));
         }
         assert!(increment(&keyed, "panics", Increment::AndPanic).await.unwrap_err().is_outcome_unknown());
-        assert_eq!(increment(&keyed, "panics", Increment::Plain).await, Ok(1));
+        assert_eq!(increment(&keyed, "panics", Increment::Plain).await, Ok(2));
         assert_eq!(increment(&keyed, "survives", Increment::Plain).await, Ok(2));
         wait_until("the report", || keyed.stats().unwrap().panics == 1).await;
     });
 }
 
 #[test]
-fn stopped_thread_is_replaced_and_its_states_are_reported_as_lost() {
+fn stopped_thread_is_replaced_and_its_actors_continue_from_their_states() {
     real(async {
         let (node, shared) = (started(local("host")).await, shared());
         let keyed = host(&node, 1, &shared).await;
         assert_eq!(increment(&keyed, "bystander", Increment::Plain).await, Ok(1));
         assert_eq!(increment(&keyed, "culprit", Increment::AndStopThread).await, Ok(1));
-        wait_until("the report", || keyed.stats().unwrap().dropped_states == 2).await;
-        assert_eq!(increment(&keyed, "bystander", Increment::Plain).await, Ok(1));
+        wait_until("the report", || keyed.stats().unwrap().panics == 2).await;
+        assert_eq!(increment(&keyed, "bystander", Increment::Plain).await, Ok(2));
         assert_eq!(shared.threads.lock().unwrap().len(), 2);
     });
 }

@@ -39,13 +39,10 @@ struct Cart {
 impl Cart {
     fn add(&mut self, item: u32, receipt: &Receipt) {
         self.items.push(item);
-        self.points = match (receipt.caller_release, receipt.host_release) {
-            // The old host ignores the message's field, and its change erases the state's field.
-            (_, 1) => 0,
-            // The new host gets the default.
-            (1, _) => self.points,
-            _ => self.points + 1,
-        };
+        // An old caller sends no points. An old host ignores them, but keeps the points in the state.
+        if (receipt.caller_release, receipt.host_release) == (2, 2) {
+            self.points += 1;
+        }
     }
 
     fn check(&self, receipt: &Receipt) {
