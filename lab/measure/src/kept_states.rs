@@ -221,7 +221,8 @@ async fn measure_leave(entries: u64) -> Result<bool, Error> {
 async fn running_bytes_per_key() -> Result<u64, Error> {
     const RUNNING: u64 = 100_000;
     let client = Client::start(1).await?;
-    let (counters, before) = (client.services.keys(KEPT), client.status(0).await?);
+    let counters = client.services.keys(KEPT);
+    let before = client.status(0).await?;
     concurrently(RUNNING, async |call| add(&counters, &key(call), 1).await.map(drop)).await?;
     Ok(client.status(0).await?.rss_kb.saturating_sub(before.rss_kb) * 1024 / RUNNING)
 }
